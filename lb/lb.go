@@ -68,6 +68,16 @@ type Host struct {
 	// succeeds. It is the zero Gauge for peers that are not watched, and for a local host that does not count.
 	// A program may report a count of its own instead, with Service.Load of package dpr/node.
 	Waiting Gauge
+	// Rate is the number of new connections that the host has lately served in a second.
+	Rate float64
+	// MeanWait is how long these connections have waited for the server, each with all its requests together. Only
+	// this time tells thirty requests in progress from thirty in a queue. It is 0 if the host does not count Waiting.
+	MeanWait time.Duration
+	// Price is the time that a short connection loses if it is redirected to the host. It is 0 for the local host,
+	// and for peers so near that it does not matter; see [Host.RoomBeforeSpillover].
+	//
+	// Package dpr/node measures Rate, MeanWait and Price. With a bare engine they are 0, unless the program sets them.
+	Price time.Duration
 	// Uptime is how long the host had been accepting connections when the snapshot was made: since it joined,
 	// restarted or recovered. 0 means unknown, and counts as a long time. The policy SlowStart needs it.
 	Uptime time.Duration

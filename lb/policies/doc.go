@@ -11,11 +11,11 @@
 // There are four kinds:
 //
 //   - [LeastConnections], [PowerOfD] and [ResourceLoad] compare hosts. They serve a connection locally
-//     unless another host is better, since a redirect costs a hop.
+//     unless another host is better, since a redirect costs a hop. A distant host must also be worth its price.
 //   - [Rendezvous] and [Maglev] hash: they send the same key to the same host, whichever the entry host is.
 //   - [Geometric] hashes a key to a few hosts, and chooses among them by load.
 //   - [Random] and [RoundRobin] spread connections over all hosts; [Stay] redirects none.
 //
 // [SlowStart] wraps any of them. [Holders] is for clusters in which each host holds only a part of the
-// content.
+// content. [Spillover] makes a policy of your own heed prices, and [IgnorePrice] makes any policy ignore them.
 package policies

@@ -12,6 +12,7 @@ import (
 // Holders sends a connection to a host that holds the requested object; see [lb.Flow.Object]. If several do,
 // it chooses the one with the most room, as [ResourceLoad] measures it. If no holder has room, Fallback
 // chooses a host that must fetch the object, and the choice says so; see [lb.Choice.Fetch].
+// Distant holders get only the [Spillover].
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video Servers", ICDCS 1997.
 //
@@ -30,7 +31,8 @@ type Holders struct {
 
 // Build implements [lb.Policy].
 func (p Holders) Build(s *lb.Snapshot) lb.Picker {
-	return &holders{p.Load.Build(s).(*resourceLoad), p.Fallback.Build(s), s.Self()}
+	amongHolders := func(s *lb.Snapshot) lb.Picker { return &bestHolder{p.Load.build(s)} }
+	return &holders{best: withSpillover(s, amongHolders), fallback: p.Fallback.Build(s), hosts: s.Hosts, self: s.Self()}
 }
 
 // Validate returns an error if Fallback is nil.
@@ -44,14 +46,15 @@ func validateInner(field string, p lb.Policy) error {
 }
 
 type holders struct {
-	*resourceLoad
+	best     lb.Picker
 	fallback lb.Picker
+	hosts    []lb.Host
 	self     int
 }
 
 func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	if i := p.lowestScore(f, AllHosts, noRoom, p); i >= 0 {
-		return choiceFor(i, p.self)
+	if c := p.best.Pick(f, now); c.Action != lb.Refuse {
+		return c
 	}
 	c, at := p.fallback.Pick(f, now), p.self
 	if c.Action == lb.Redirect {
@@ -61,8 +64,17 @@ func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return c
 }
 
+// bestHolder chooses the holder with the most room, and refuses a connection if none has room.
+type bestHolder struct{ *resourceLoad }
+
+func (p *bestHolder) Pick(f lb.Flow, _ time.Duration) lb.Choice {
+	return p.choiceOrRefusal(p.lowestScore(f, AllHosts, noRoom, p))
+}
+
+func (p *bestHolder) canServe(host int, f lb.Flow) bool { return p.score(host, f.Object) < noRoom }
+
 // score returns the load factor for hosts that hold the object.
-func (p *holders) score(i int, object uint64) float64 {
+func (p *bestHolder) score(i int, object uint64) float64 {
 	if !hasObject(&p.hosts[i], object) {
 		return math.Inf(1)
 	}

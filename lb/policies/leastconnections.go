@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/util/noticestep"
+	"github.com/carom-dpr/carom/internal/util/queuerule"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -24,6 +25,8 @@ import (
 // A queue is longer than one of n if it exceeds n + n/4 + 2, relative to weight. A host that may not serve has no
 // queue to compare with, and goes by connections.
 //
+// Distant peers get only the [Spillover].
+//
 // While no peer's count is fresh, it is [PowerOfD] with its defaults. Old counts would make all entry hosts
 // redirect to the same host (Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000).
 //
@@ -37,12 +40,14 @@ type LeastConnections struct {
 	// MaxAge is the age up to which a report counts as fresh, too, when the snapshot is made. Set it only where no
 	// counts are pushed, hosts are few, and connections last for several report periods.
 	MaxAge time.Duration
-	// IgnoreWaiting makes the connections alone decide, as in the paper.
+	// IgnoreWaiting makes the connections alone decide among near hosts, as in the paper.
 	IgnoreWaiting bool
 }
 
 // Build implements [lb.Policy].
-func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker {
+func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker { return withSpillover(s, p.build) }
+
+func (p LeastConnections) build(s *lb.Snapshot) lb.Picker {
 	l := &leastConnections{fallback: PowerOfD{}.build(s), watch: s.Watch, maxAge: p.MaxAge, margin: marginFor(p.Gain, 1)}
 	for _, i := range l.fallback.peers {
 		if h := &s.Hosts[i]; h.Notice != nil || h.Age <= p.MaxAge {
@@ -107,16 +112,15 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return p.fallback.localOr(&best, margin)
 }
 
-// A queueLimit is the longest queue, at a weight, that is not clearly longer than some host's. Some connections wait
-// without costing anything, so a small difference is no evidence. No queue exceeds the zero queueLimit.
+// A queueLimit is the longest queue, at a weight, that is not clearly longer than some host's. No queue exceeds
+// the zero queueLimit.
 type queueLimit struct{ waiting, weight int64 }
 
 func queueLimitOf(h *lb.Host) queueLimit {
 	if h == nil {
 		return queueLimit{}
 	}
-	n := int64(h.Waiting.Load())
-	return queueLimit{n + n/4 + 2, int64(h.Weight)}
+	return queueLimit{queuerule.Limit(int64(h.Waiting.Load())), int64(h.Weight)}
 }
 
 func (l queueLimit) isExceeded(waiting int64, weight uint16) bool {
@@ -130,19 +134,17 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 	if p.queued == nil {
 		return best.host, room
 	}
-	ownConns, ownWaiting, weight := p.queued.Estimate(), int64(p.queued.Waiting.Load()), int64(p.queued.Weight)
+	own := queuerule.Load{Conns: p.queued.Estimate(), Waiting: int64(p.queued.Waiting.Load()) - p.margin, Weight: int64(p.queued.Weight)}
 	for _, i := range p.watched {
 		h := &p.fallback.hosts[i]
 		if _, pushed := h.FreshConns(); !pushed && h.Age > 0 {
 			continue
 		}
-		// The rule applies from these counts of this host on.
-		limit := queueLimitOf(h)
-		minWaiting := limit.waiting*weight/limit.weight + 1 + p.margin
-		minConns := (8*h.Estimate()*weight + 9*limit.weight - 1) / (9 * limit.weight)
-		missing := max(minWaiting-ownWaiting, minConns-ownConns, 0)
-		if room = min(room, missing); missing == 0 {
-			best.offerCount(int(i), int64(h.Waiting.Load()), h, d)
+		peer := queuerule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
+		missing := queuerule.RoomBeforeRelief(own, peer)
+		room = min(room, missing)
+		if missing == 0 {
+			best.offerCount(int(i), peer.Waiting, h, d)
 		}
 	}
 	return best.host, room

@@ -20,11 +20,13 @@ var policies = []struct {
 	build func(p *params) lb.Policy
 }{
 	{"least-connections", func(p *params) lb.Policy {
+		p.takesPrice = true
 		return LeastConnections{
 			Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour), IgnoreWaiting: p.enum("waiting", "use", "ignore") == 1,
 		}
 	}},
 	{"power-of-d", func(p *params) lb.Policy {
+		p.takesPrice = true
 		return PowerOfD{D: p.integer("d", 2, 1, maxD), Gain: gainParam(p, defaultGain)}
 	}},
 	{"random", func(*params) lb.Policy { return Random{} }},
@@ -45,6 +47,7 @@ var policies = []struct {
 }
 
 func resourceLoadOf(p *params) lb.Policy {
+	p.takesPrice = true
 	share := func(key string) float32 { return float32(p.float(key, 0, 0, 1)) }
 	r := ResourceLoad{
 		Demand: lb.Resources{
@@ -77,6 +80,7 @@ func Names() []string {
 // as in "least-connections" or "power-of-d:d=3,gain=1". If the name or a parameter is wrong, the
 // error lists the valid ones. Every policy also takes slow-start, which is the Window of a
 // [SlowStart] around it; 0, the default, means none.
+// Those that heed prices take price=ignore, which puts [IgnorePrice] around them.
 //
 // Most parameters are fields of the policy's type. For [ResourceLoad], the four shares are
 // Demand, at is DemandAt, and full is WhenFull. For [LeastConnections], waiting=ignore is IgnoreWaiting.
@@ -99,6 +103,9 @@ func build(name, list string, from func(*params) lb.Policy) (lb.Policy, error) {
 	if window := p.duration("slow-start", 0, 0, 24*time.Hour); window > 0 {
 		policy = &SlowStart{Policy: policy, WarmPolicy: from(&params{given: p.given}), Window: window}
 	}
+	if p.takesPrice && p.enum("price", "use", "ignore") == 1 {
+		policy = IgnorePrice{policy}
+	}
 	for _, key := range slices.Sorted(maps.Keys(p.given)) {
 		if !slices.Contains(p.known, key) {
 			p.fail("no parameter %q", key)
@@ -116,6 +123,8 @@ type params struct {
 	known   []string
 	usage   []string
 	problem string // the first
+
+	takesPrice bool // the policy heeds prices, and so has the parameter price
 }
 
 func (p *params) split(list string) {

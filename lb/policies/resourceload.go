@@ -10,9 +10,8 @@ import (
 
 // ResourceLoad chooses the host that has room for the most connections. For each host it
 // looks at CPU, memory, disk, network and its named resources; the scarcest of them decides.
-// A host without room
-// for one more connection gets none. If no host has room, the connection is refused or
-// served here, as WhenFull says.
+// A host without room for one more connection gets none. If no host has room, the connection is
+// refused or served here, as WhenFull says. Distant peers get only the [Spillover].
 //
 // The free share is 1 minus the reported share and Headroom, and minus Demand for each
 // connection that this entry host has redirected since the report. If a host does not report
@@ -60,14 +59,30 @@ func resourceArray(r lb.Resources) [numResources]float64 {
 
 // Build implements [lb.Policy].
 func (p ResourceLoad) Build(s *lb.Snapshot) lb.Picker {
+	picker := withSpillover(s, func(s *lb.Snapshot) lb.Picker { return p.build(s) })
+	if p.WhenFull == lb.Refuse {
+		return picker
+	}
+	return neverRefusing{picker}
+}
+
+// neverRefusing serves the connections here that a picker refuses.
+type neverRefusing struct{ lb.Picker }
+
+func (p neverRefusing) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	if c := p.Picker.Pick(f, now); c.Action != lb.Refuse {
+		return c
+	}
+	return lb.Choice{}
+}
+
+// build returns a picker that refuses a connection if no host has room.
+func (p ResourceLoad) build(s *lb.Snapshot) *resourceLoad {
 	s = rebaseLocalCount(s)
-	r := &resourceLoad{candidates: candidatesOf(s), whenFull: lb.Choice{}}
+	r := &resourceLoad{candidates: candidatesOf(s)}
 	r.draw = r.peersToDraw(p.D)
 	if p.D < 0 {
 		r.draw = AllHosts
-	}
-	if p.WhenFull == lb.Refuse {
-		r.whenFull.Action = lb.Refuse
 	}
 	namedAverage := averageNamedUse(s)
 	if p.Demand == (lb.Resources{}) && len(p.NamedDemand) == 0 {
@@ -145,9 +160,8 @@ func averageNamedUse(s *lb.Snapshot) map[string]float64 {
 
 type resourceLoad struct {
 	candidates
-	room     []float64 // by host
-	draw     int
-	whenFull lb.Choice
+	room []float64 // by host
+	draw int
 }
 
 func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
@@ -159,14 +173,18 @@ func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 		f.Conn = ^f.Conn // with the same draws, ties would be biased
 		i = p.lowestScore(f, AllHosts, noRoom, p)
 	}
-	switch i {
-	case -1:
-		return p.whenFull
-	case p.local:
-		return lb.Choice{}
-	}
-	return lb.Choice{Action: lb.Redirect, Host: i}
+	return p.choiceOrRefusal(i)
 }
+
+// choiceOrRefusal returns the choice for the result of lowestScore.
+func (p *resourceLoad) choiceOrRefusal(host int) lb.Choice {
+	if host < 0 {
+		return lb.Choice{Action: lb.Refuse}
+	}
+	return choiceFor(host, p.local)
+}
+
+func (p *resourceLoad) canServe(host int, f lb.Flow) bool { return p.score(host, f.Object) < noRoom }
 
 // noRoom is the score of a host that this connection would fill completely: its load factor
 // is 1.

@@ -68,7 +68,7 @@ var rules = []rule{
 		why: "it shows that the parts work by themselves, without the node and without shell commands",
 	},
 	{
-		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/util/noticestep", "./internal/util/splitmix"}, never: patterns{"net/...", "!net/netip"},
+		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/util/noticestep", "./internal/util/queuerule", "./internal/util/splitmix"}, never: patterns{"net/...", "!net/netip"},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
 	{

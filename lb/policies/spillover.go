@@ -1,0 +1,181 @@
+package policies
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Spillover wraps a policy of your own, and makes it heed [lb.Host.Price]. A client then goes to a distant peer only if
+// it would wait longer here than the detour takes, or if no nearer host can serve it. [LeastConnections], [PowerOfD],
+// [ResourceLoad] and [Holders] do that by themselves.
+//
+// The policy chooses within the nearest locality that has an eligible host: in its snapshot, all farther hosts are not
+// eligible. If it refuses a client, it is asked again with the next locality added. So Build calls the policy's Build
+// once for each locality. A [SlowStart] belongs around a Spillover, and not inside it.
+//
+// A farther peer replaces the policy's choice if [lb.Host.RoomBeforeSpillover] says so. The policy is not asked about
+// that, so it must not matter to a client which eligible host serves it.
+//
+// Where all hosts are equally near, as on a LAN, Spillover changes nothing.
+type Spillover struct {
+	// Policy chooses among near hosts. Required; see [lb.Validate].
+	Policy lb.Policy
+}
+
+// Build implements [lb.Policy].
+func (p Spillover) Build(s *lb.Snapshot) lb.Picker { return withSpillover(s, p.Policy.Build) }
+
+// Validate returns an error if Policy is nil.
+func (p Spillover) Validate() error { return validateInner("Spillover.Policy", p.Policy) }
+
+// IgnorePrice wraps a policy, and lets it take all hosts for equally near. Use it to spread idle connections or UDP
+// flows over distant sites, although each of their packets then takes the detour. It belongs around all other wrappers.
+type IgnorePrice struct {
+	// Policy chooses. Required; see [lb.Validate].
+	Policy lb.Policy
+}
+
+// Build implements [lb.Policy].
+func (p IgnorePrice) Build(s *lb.Snapshot) lb.Picker {
+	return p.Policy.Build(editHosts(s, func(h *lb.Host) { h.Price = 0 }))
+}
+
+// Validate returns an error if Policy is nil.
+func (p IgnorePrice) Validate() error { return validateInner("IgnorePrice.Policy", p.Policy) }
+
+// editHosts returns a copy of a snapshot, in which edit has changed each host.
+func editHosts(s *lb.Snapshot, edit func(*lb.Host)) *lb.Snapshot {
+	edited := *s
+	edited.Hosts = slices.Clone(s.Hosts)
+	for i := range edited.Hosts {
+		edit(&edited.Hosts[i])
+	}
+	return &edited
+}
+
+// withSpillover returns the picker of a [Spillover], for a policy whose Build is build.
+func withSpillover(s *lb.Snapshot, build func(*lb.Snapshot) lb.Picker) lb.Picker {
+	localities := listLocalities(s)
+	if len(localities) <= 1 {
+		return build(s)
+	}
+	p := &spillover{hosts: s.Hosts, self: s.Self(), watch: s.Watch, far: localities[1:]}
+	for _, next := range p.far {
+		priceOfNext := s.Hosts[next[0]].Price
+		nearer := editHosts(s, func(h *lb.Host) {
+			if h.Price >= priceOfNext {
+				h.Flags |= lb.Unhealthy
+			}
+		})
+		p.pickers = append(p.pickers, build(nearer))
+	}
+	widest := build(s)
+	p.pickers = append(p.pickers, widest)
+	p.filter, _ = widest.(hostFilter)
+	return p
+}
+
+// A locality lists eligible hosts that are about equally far, the cheapest first.
+type locality []int32
+
+// listLocalities groups the eligible hosts by their price, the nearest first. It returns nil if no host has a price.
+func listLocalities(s *lb.Snapshot) (list []locality) {
+	if !hasPrices(s) {
+		return nil
+	}
+	hosts := eligibleHosts(s)
+	slices.SortStableFunc(hosts, func(a, b int32) int { return cmp.Compare(s.Hosts[a].Price, s.Hosts[b].Price) })
+	var cheapest *lb.Host // of the last locality
+	for _, i := range hosts {
+		if h := &s.Hosts[i]; cheapest == nil || h.IsFartherThan(cheapest) {
+			cheapest = h
+			list = append(list, nil)
+		}
+		last := len(list) - 1
+		list[last] = append(list[last], i)
+	}
+	return list
+}
+
+func hasPrices(s *lb.Snapshot) bool {
+	for i := range s.Hosts {
+		if s.Hosts[i].Price > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// A hostFilter is a picker for which some eligible hosts cannot serve a flow, such as those that are full.
+type hostFilter interface {
+	canServe(host int, f lb.Flow) bool
+}
+
+type spillover struct {
+	hosts   []lb.Host
+	self    int // the local host, or -1
+	watch   func()
+	far     []locality  // all but the nearest
+	pickers []lb.Picker // the first chooses in the nearest locality, and each further one in one locality more
+	filter  hostFilter  // nil if every eligible host can serve
+}
+
+func (p *spillover) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	if p.watch != nil {
+		p.watch()
+	}
+	for k, picker := range p.pickers {
+		if c := picker.Pick(f, now); c.Action != lb.Refuse {
+			return p.spill(c, p.far[k:], f)
+		}
+	}
+	return lb.Choice{Action: lb.Refuse}
+}
+
+// spill replaces a choice if some farther peers are worth their price. It takes the least loaded of them in the
+// nearest locality.
+func (p *spillover) spill(c lb.Choice, farther []locality, f lb.Flow) lb.Choice {
+	chosen := p.self
+	if c.Action == lb.Redirect {
+		chosen = c.Host
+	}
+	if chosen < 0 || chosen >= len(p.hosts) {
+		return c
+	}
+	d := draws(^f.Conn) // other numbers than the policy has drawn
+	for _, peers := range farther {
+		best := lightest{host: -1}
+		for _, i := range peers {
+			peer := &p.hosts[i]
+			if p.hosts[chosen].RoomBeforeSpillover(peer) == 0 && p.canServe(int(i), f) {
+				best.offer(int(i), peer, &d)
+			}
+		}
+		if best.host >= 0 {
+			return choiceFor(best.host, p.self)
+		}
+	}
+	return c
+}
+
+func (p *spillover) canServe(host int, f lb.Flow) bool {
+	return p.filter == nil || p.filter.canServe(host, f)
+}
+
+// LocalQuota implements [lb.QuotaPicker].
+func (p *spillover) LocalQuota() int {
+	nearest, hasQuota := p.pickers[0].(lb.QuotaPicker)
+	if !hasQuota || p.self < 0 {
+		return 0
+	}
+	quota := nearest.LocalQuota()
+	for _, peers := range p.far {
+		for _, i := range peers {
+			quota = min(quota, p.hosts[p.self].RoomBeforeSpillover(&p.hosts[i]))
+		}
+	}
+	return quota
+}

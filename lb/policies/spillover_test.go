@@ -1,0 +1,116 @@
+package policies
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// The hosts of threeSites.
+const here, farthest, nearer = 0, 1, 2
+
+// threeSites returns this host with 30 requests in a queue, and two distant peers that answer in 100 ms.
+func threeSites() *lb.Snapshot {
+	s := snapshotOf(here, 30, 0, 1)
+	for i := range s.Hosts {
+		h := &s.Hosts[i]
+		h.Waiting = newGauge()
+		counter(h.Waiting).Store(int32(h.Conns))
+		h.Rate = 10
+		h.MeanWait = 100 * time.Millisecond
+	}
+	s.Hosts[here].Rate = 40
+	s.Hosts[here].MeanWait = 700 * time.Millisecond
+	s.Hosts[farthest].Price = 240 * time.Millisecond
+	s.Hosts[nearer].Price = 90 * time.Millisecond
+	return s
+}
+
+func TestFarPeersGetOnlyTheSpillover(t *testing.T) {
+	const ms = time.Millisecond
+	for name, tt := range map[string]struct {
+		change func(h []lb.Host)
+		want   int
+	}{
+		"a queue":                    {func([]lb.Host) {}, nearer},
+		"as many, all in progress":   {func(h []lb.Host) { h[here].Rate, h[here].MeanWait = 150, 200*ms }, here},
+		"a burst":                    {func(h []lb.Host) { h[here].MeanWait = 100 * ms }, here},
+		"a queue below the price":    {func(h []lb.Host) { counter(h[here].Waiting).Store(11) }, here},
+		"a queue just above it":      {func(h []lb.Host) { counter(h[here].Waiting).Store(12) }, nearer},
+		"no waits, as with UDP":      {func(h []lb.Host) { h[here].Waiting, h[here].MeanWait = lb.Gauge{}, 0 }, here},
+		"this host drains":           {func(h []lb.Host) { h[here].Flags |= lb.Draining }, nearer},
+		"the nearer peer drains":     {func(h []lb.Host) { h[nearer].Flags |= lb.Draining }, farthest},
+		"the nearer peer is as slow": {func(h []lb.Host) { h[nearer].MeanWait = 700 * ms }, farthest},
+		"it has just got a queue":    {func(h []lb.Host) { counter(h[nearer].Waiting).Store(25) }, farthest},
+		"it is not watched":          {func(h []lb.Host) { h[nearer].Age = time.Second }, nearer},
+		"it is not watched, and has got many since its report": {func(h []lb.Host) {
+			h[nearer].Age = time.Second
+			h[nearer].Live = newGauge()
+			counter(h[nearer].Live).Store(25)
+		}, farthest},
+		"this host drains, and the nearer peer has the queue": {func(h []lb.Host) {
+			h[here].Flags |= lb.Draining
+			h[nearer].Conns = h[here].Conns
+			h[nearer].Waiting = h[here].Waiting
+			h[nearer].Rate, h[nearer].MeanWait = 40, 700*ms
+		}, farthest},
+	} {
+		for _, policy := range []lb.Policy{
+			LeastConnections{}, LeastConnections{IgnoreWaiting: true}, PowerOfD{}, ResourceLoad{}, Holders{Fallback: Stay{}},
+			Spillover{Random{}}, &SlowStart{Policy: LeastConnections{}},
+		} {
+			s := threeSites()
+			tt.change(s.Hosts)
+			require.Equal(t, 20, shares(t, policy, s, 20, 1)[tt.want], "%s: %#v", name, policy)
+		}
+	}
+}
+
+func TestLocalQuotaEndsWhereSpilloverBegins(t *testing.T) {
+	s := threeSites()
+	waiting := counter(s.Hosts[here].Waiting)
+	waiting.Store(2)
+	picker := LeastConnections{}.Build(s).(lb.QuotaPicker)
+	for range picker.LocalQuota() {
+		require.Equal(t, lb.Serve, picker.Pick(lb.Flow{}, 0).Action)
+		waiting.Add(1)
+	}
+	require.Equal(t, lb.Redirect, picker.Pick(lb.Flow{}, 0).Action)
+	require.Zero(t, picker.LocalQuota())
+	require.Zero(t, testing.AllocsPerRun(10, func() { picker.Pick(lb.Flow{}, 0) }))
+}
+
+func TestSpilloverGoesOnlyWhereAHostCanServe(t *testing.T) {
+	for name, tt := range map[string]struct {
+		policy  lb.Policy
+		disable func(*lb.Host)
+	}{
+		"full":               {ResourceLoad{}, func(h *lb.Host) { h.Load.Memory = 1 }},
+		"without the object": {Holders{Fallback: Stay{}}, func(h *lb.Host) { h.Objects = []uint64{7} }},
+	} {
+		s := threeSites()
+		tt.disable(&s.Hosts[nearer])
+		require.Equal(t, 20, shares(t, tt.policy, s, 20, 1)[farthest], "the nearer peer is %s", name)
+
+		s = threeSites()
+		s.Hosts[here].MeanWait = 0
+		tt.disable(&s.Hosts[here])
+		require.Equal(t, 20, shares(t, tt.policy, s, 20, 1)[nearer], "this host is quick, but %s", name)
+	}
+}
+
+func TestPoliciesThatIgnorePrices(t *testing.T) {
+	for _, spec := range []string{
+		"least-connections:price=ignore", "power-of-d:price=ignore,slow-start=1m", "resource:price=ignore",
+		"rr", "random", "rendezvous", "maglev:size=101", "geometric:points=100",
+	} {
+		policy, err := Parse(spec)
+		require.NoError(t, err)
+		s := withCPULoad(threeSites())
+		s.Hosts[here].MeanWait = 0
+		require.Positive(t, shares(t, policy, s, 100, 1)[farthest], spec)
+	}
+}

@@ -1,0 +1,53 @@
+package lb
+
+import (
+	"math"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/queuerule"
+)
+
+// IsFartherThan reports whether the host's Price is clearly higher than another's, which means by more than a quarter.
+// Hosts of which neither is farther belong to one locality.
+func (h *Host) IsFartherThan(other *Host) bool { return h.Price-other.Price > other.Price/4 }
+
+// RoomBeforeSpillover returns how many more connections the host should get before a farther peer is worth its price,
+// even if all of them wait. With 0, the next client would wait longer at this host than the detour takes. Call
+// [Snapshot.Watch] first. The policy Spillover applies this rule, so most programs need not call it.
+//
+// For example, a host gets 40 connections a second. Its peer answers in 100 ms, and costs 90 ms more. If the host were
+// as quick as the peer, 4 requests would wait there, and up to 7 would be chance. Each further one is a delay of 25 ms,
+// so the price is worth 4 of them. The peer therefore gets the clients that find more than 11 requests waiting.
+//
+// Source: Little, "A Proof for the Queuing Formula: L = λW", Operations Research 9(3), 1961.
+func (h *Host) RoomBeforeSpillover(peer *Host) int {
+	price := peer.Price - h.Price
+
+	// A burst makes a queue that may be gone at once. So spillover begins only when the host has proved to be slower.
+	isSlower := h.MeanWait > peer.MeanWait+price/2
+	if !isSlower || !peer.Eligible() {
+		return math.MaxInt32
+	}
+
+	// Averages alone would swing. The present queue decides, so spillover ends as soon as that is gone.
+	load := h.presentLoad()
+	tolerable := queuerule.Limit(h.arrivalsIn(peer.MeanWait)) + h.arrivalsIn(price)
+	untilWorthwhile := tolerable + 1 - load.Waiting
+	untilRelief := queuerule.RoomBeforeRelief(load, peer.presentLoad())
+	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))
+}
+
+// arrivalsIn returns how many connections the host gets in a time.
+func (h *Host) arrivalsIn(d time.Duration) int64 {
+	return int64(min(math.Round(h.Rate*d.Seconds()), math.MaxInt32))
+}
+
+// presentLoad returns the host's counts. A peer that pushes no counts is taken to have its mean queue, and behind that
+// the connections that were redirected to it since its report.
+func (h *Host) presentLoad() queuerule.Load {
+	waiting := int64(h.Waiting.Load())
+	if _, isPushed := h.FreshConns(); !isPushed && h.Age > 0 {
+		waiting = h.arrivalsIn(h.MeanWait) + max(h.LiveDelta(), 0)
+	}
+	return queuerule.Load{Conns: h.Estimate(), Waiting: waiting, Weight: int64(h.Weight)}
+}
