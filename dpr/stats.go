@@ -159,18 +159,31 @@ func (e control) Stats() flowcount.Stats {
 	return s
 }
 
+// ServiceStats (not promised) returns one service's part of Stats, and costs far less.
+func (e control) ServiceStats(service string) flowcount.ServiceStats {
+	for _, s := range e.view.Load().services {
+		if s != nil && s.Name == service {
+			return s.stats()
+		}
+	}
+	return flowcount.ServiceStats{}
+}
+
+func (s *serviceState) stats() flowcount.ServiceStats {
+	return flowcount.ServiceStats{
+		Served:        s.count.served.Load() + uint64(s.local.QuotaUsed.Load()),
+		RedirectedOut: s.count.redirectedOut.Load() + uint64(s.local.PortReuses.Load()),
+		Refused:       s.count.refused.Load(),
+		RedirectedIn:  s.count.redirectedIn.Load() + uint64(s.local.RedirectedIn.Load()),
+	}
+}
+
 func (v *view) addTo(s *flowcount.Stats) {
 	for _, service := range v.services {
 		if service == nil {
 			continue
 		}
-		c := &service.count
-		s.Services[service.Name] = flowcount.ServiceStats{
-			Served:        c.served.Load() + uint64(service.local.QuotaUsed.Load()),
-			RedirectedOut: c.redirectedOut.Load() + uint64(service.local.PortReuses.Load()),
-			Refused:       c.refused.Load(),
-			RedirectedIn:  c.redirectedIn.Load() + uint64(service.local.RedirectedIn.Load()),
-		}
+		s.Services[service.Name] = service.stats()
 		for slot := range v.peers {
 			p := &v.peers[slot]
 			if p.id == 0 {

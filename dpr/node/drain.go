@@ -82,7 +82,7 @@ func (l *loop) moveUnreplied(now time.Time) {
 		from := rpc.Target{ID: d.host, Addr: l.wiring.peers[d.host].Node, Lane: rpc.ClientLane}
 		request := flowsync.ReleaseRequest{Service: d.service, Frontends: datapath.Frontends(l.wiring.applied.Services)}
 		l.calls.Go(l.ctx, func() {
-			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout)
+			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout+l.travelTime(d.host))
 			defer cancel()
 			l.flows.MoveUnreplied(ctx, v.own, from, request)
 		})

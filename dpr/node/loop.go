@@ -282,6 +282,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
 	l.table.Tick(now)
 	l.refreshOwnReport()
+	l.measureWaits()
 	l.paceReports()
 	l.moveUnreplied(now)
 	l.outdatePaths()

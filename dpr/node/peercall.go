@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
@@ -18,7 +19,7 @@ const (
 	// this one yet.
 	confirmRetryInterval = 100 * time.Millisecond
 	// holdingsTimeout is how long a peer may take to list its objects.
-	holdingsTimeout = 2 * time.Second
+	holdingsTimeout = 5 * time.Second
 )
 
 // A runInfo describes one run of a router to its peers.
@@ -68,11 +69,17 @@ var errOtherIncarnation = errors.New("the report is from a different run of that
 // verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
 // lasts until its timeout, which limits how often a false report is checked.
 func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation uint64) (pinned bool, why error) {
+	patient, endPatience := context.WithTimeout(ctx, c.timeout+rpc.TravelTime(probe.MaxRoundTrip))
+	defer endPatience()
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	for ctx.Err() == nil {
 		var response runInfo
-		switch err := c.call(ctx, host, pathRun, nil, &response); {
+		err := c.call(ctx, host, pathRun, nil, &response)
+		if errors.Is(err, rpc.ErrUnderWay) { // Nobody knows yet how far a new host is.
+			err = c.call(patient, host, pathRun, nil, &response)
+		}
+		switch {
 		case err == nil && response.Incarnation == incarnation:
 			return response.Pinned, nil
 		case err == nil:

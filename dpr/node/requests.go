@@ -10,10 +10,16 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
-// syncTimeout is how long one sync may take. Ten thousand connections take a tenth of a second.
+// syncTimeout is how long one sync may take, apart from its travel time. Ten thousand connections take a tenth of a second.
 const syncTimeout = 2 * time.Second
+
+// travelTime returns how much longer a call may take because of the way to a peer.
+func (n *router) travelTime(peer string) time.Duration {
+	return rpc.TravelTime(n.prober.Results().Allowance(peer))
+}
 
 // startRequests starts the I/O that the state machine has requested. Each result becomes an event.
 func (l *loop) startRequests() {
@@ -41,7 +47,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
-		ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
+		ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2+n.prober.Results().Allowance(r.Peer))
 		defer cancel()
 		e.OK, e.Refused = n.channel.Ping(ctx, r.Node)
 	case cluster.PingGateway:
@@ -70,7 +76,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
 func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout+n.travelTime(host.ID))
 	defer cancel()
 	if n.channel.Call(ctx, targetOf(host), pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
 		return syncResponse{}, false

@@ -117,6 +117,7 @@ func (n *router) publish(edit func(*view)) {
 		Cluster:     next.cluster,
 		Joining:     next.joining,
 		Persistence: next.persistence,
+		RoundTrip:   n.longestRoundTrip(),
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -15,7 +16,14 @@ type route struct {
 	mtu        int // the length of the longest packet that the tunnel carries, in bytes
 	configured int // see routeMTU
 	mode       dpr.ForwardingMode
-	noRelay    bool // see dpr.Peer
+	noRelay    bool          // see dpr.Peer
+	roundTrip  time.Duration // in whole milliseconds, so that the routes of a LAN do not change with it
+	isFar      bool
+}
+
+// priced returns what the route's price depends on.
+func (r route) priced() price.Path {
+	return price.Path{RoundTrip: r.roundTrip, IsFar: r.isFar, RepliesReturn: r.mode == dpr.TunnelAndBack}
 }
 
 // measureRoutes returns the routes to the peers, by ID.
@@ -38,7 +46,15 @@ func (w *wiring) measureRoutes() map[string]route {
 		if mode != dpr.L2 {
 			mtu -= header.TunnelOverhead(at.Is6())
 		}
-		routes[id] = route{mtu, configured, mode, noRelay}
+		distance := probed.Distances()[id]
+		routes[id] = route{
+			mtu:        mtu,
+			configured: configured,
+			mode:       mode,
+			noRelay:    noRelay,
+			roundTrip:  distance.RoundTrip.Truncate(time.Millisecond),
+			isFar:      distance.IsFar,
+		}
 	}
 	return routes
 }
@@ -63,7 +79,11 @@ func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 	var routers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(w.peers)) {
 		m := w.peers[id]
-		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: w.own.Counterparts(&m), MTU: w.routes[id].mtu, Mode: w.routes[id].mode, NoRelay: w.routes[id].noRelay}
+		r := w.routes[id]
+		p := dpr.Peer{
+			Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: w.own.Counterparts(&m),
+			MTU: r.mtu, Mode: r.mode, NoRelay: r.noRelay, RoundTrip: r.roundTrip,
+		}
 		if w.dead[id] {
 			p.Dead = true
 			dead = append(dead, p)

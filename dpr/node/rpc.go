@@ -23,8 +23,13 @@ const (
 	pathHandler = "/program"
 )
 
-// shutdownCallTimeout is how long a node that stops waits for its peers.
-const shutdownCallTimeout = 500 * time.Millisecond
+// shutdownCallTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
+func (n *router) shutdownCallTimeout() time.Duration {
+	return 500*time.Millisecond + 2*rpc.TravelTime(n.longestRoundTrip())
+}
+
+// longestRoundTrip returns the round-trip time of the farthest peer.
+func (n *router) longestRoundTrip() time.Duration { return n.prober.Results().LongestRoundTrip() }
 
 // handleCalls connects the paths of the control channel to those who respond.
 func (n *router) handleCalls(mux *http.ServeMux) {

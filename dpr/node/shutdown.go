@@ -109,8 +109,9 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	isUDPMoving := n.moveUDPFlows(r)
 	if n.hasListeners() {
 		// A listener that closes resets the connections in its queue, so at that time none may be in flight to this
-		// host. The peers get as long to hear of the drain as a joining host gets to hear of them.
-		if !cadence.Sleep(ctx, joinPeriods*r.cfg.Period) {
+		// host. The peers get as long to hear of the drain as a joining host gets to hear of them. The news and the
+		// last handshake also travel for two round trips.
+		if !cadence.Sleep(ctx, joinPeriods*r.cfg.Period+2*r.longestRoundTrip()) {
 			return
 		}
 	}
@@ -367,7 +368,7 @@ func (n *router) isActive(f *dpr.FlowInfo) bool {
 // says so. Meanwhile it resets the translated connections that this host serves, unless they are spared, and returns
 // their number.
 func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
-	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.shutdownCallTimeout())
 	defer cancel()
 	var asking panics.Group
 	defer asking.Wait()
@@ -388,7 +389,7 @@ func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spar
 // takeLeave is step 5 of a stop: the last work of a router that can still forward packets and respond to its peers.
 // Every router that ends in an orderly way comes here, also after Close or the failure of a part.
 func (n *router) takeLeave(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.shutdownCallTimeout())
 	defer cancel()
 	peers := listAlive(n.view.Load().cluster)
 	if !n.mustReset() {
@@ -407,7 +408,7 @@ func (n *router) takeLeave(ctx context.Context) {
 	})
 	resetHere := n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)
 	if resetHere > 0 || len(servedByPeers) > 0 {
-		time.Sleep(resetTime)
+		time.Sleep(resetTime + n.longestRoundTrip())
 		n.host.Datapath.ForgetEnded()
 	}
 	n.flows.ReconcileBothWays(ctx, peers)

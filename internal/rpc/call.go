@@ -18,6 +18,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/auth/keygate"
 	"github.com/carom-dpr/carom/internal/util/panics"
@@ -55,6 +56,10 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 	return t.ID
 }
 
+// TravelTime returns how long the packets of a short call are on their way, if it needs a new connection. It takes five
+// round trips: one for TCP, two for the proof of the key, one for TLS, and one for the request.
+func TravelTime(roundTrip time.Duration) time.Duration { return 5 * roundTrip }
+
 // Call sends a request to a peer's Handler, by POST, and waits for the response, for at most 10 seconds. Both are
 // encoded as JSON. response is a pointer, or nil if only success matters. The text that a handler passes to
 // http.Error is in the returned error. Only status 404 differs: it means that the peer lacks the path, and the
@@ -82,6 +87,9 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	}
 	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
+
+// ErrUnderWay says that a call has missed its deadline, but has reached the host and goes on.
+var ErrUnderWay = errors.New("it accepts connections, but")
 
 // await is exchange, except that a deadline of ctx ends only the wait if the call has a TCP connection by then. To give
 // up the call would close that connection. Hosts that lack processor time would then repeat their TLS handshakes for
@@ -115,7 +123,7 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 		<-done
 		return 0, nil, ctx.Err()
 	}
-	return 0, nil, fmt.Errorf("it accepts connections, but: %w", ctx.Err())
+	return 0, nil, fmt.Errorf("%w: %w", ErrUnderWay, ctx.Err())
 }
 
 // exchange sends a request, and returns the status and body of the response. It sets connected once the request has a

@@ -46,6 +46,8 @@ type State struct {
 	Joining bool
 	// Persistence has the time of each persistent service, by name. The engine must have got it already.
 	Persistence map[string]time.Duration
+	// RoundTrip is the round-trip time of the farthest peer.
+	RoundTrip time.Duration
 }
 
 // isSyncing reports whether peers may know of flows at this host's addresses that it does not.
@@ -94,6 +96,9 @@ func (k *Keeper) Observe(s State) {
 	}
 }
 
+// travelTime returns how much longer a call may take because of the way to a peer.
+func (k *Keeper) travelTime() time.Duration { return rpc.TravelTime(k.state.Load().RoundTrip) }
+
 // IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
 func (k *Keeper) IsUnsynced() bool {
 	awaitsFile := k.file != "" && !k.restored.Load()
@@ -112,7 +117,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 		select {
 		case <-k.persistent:
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCopiesTimeout)
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCopiesTimeout+k.travelTime())
 			defer cancel()
 			k.sendCopies(last)
 			k.save()

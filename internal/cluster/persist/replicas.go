@@ -75,7 +75,7 @@ func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr)
 func (k *Keeper) AwaitFetches() { k.background.Wait() }
 
 func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.Addr) error {
-	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout+k.travelTime())
 	defer cancel()
 	var groups []templateGroup
 	if err := k.call(ctx, peer, pathListTemplates, addrs, &groups); err != nil {

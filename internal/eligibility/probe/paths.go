@@ -88,6 +88,9 @@ type probedPath struct {
 	searches int                    // how many rounds are left of the search for the MTU
 	trials   [searchSteps]candidate // the probes of that search
 
+	sent     sendTimes
+	distance *distanceFilter // all paths to the peer share it
+
 	// When the path is probed.
 	rounds       int       // how many rounds of probes were sent; matters only while the path is new
 	lastProbed   time.Time // when the last probes were sent
@@ -143,7 +146,11 @@ func (p *pathTable) publish() {
 		return
 	}
 	results := make(map[string][]pathResult)
+	distances := make(map[string]Distance)
 	for key, x := range p.paths {
+		if len(x.distance.samples) > 0 {
+			distances[key.peer] = x.distance.Distance
+		}
 		for _, status := range x.services {
 			status.OK = x.why == ""
 			status.Mode = x.mode()
@@ -154,7 +161,7 @@ func (p *pathTable) publish() {
 		}
 	}
 	p.outdated = false
-	p.results.Store(&Results{byPeer: results})
+	p.results.Store(&Results{byPeer: results, distances: distances})
 	cadence.Signal(p.changed)
 }
 
@@ -211,6 +218,7 @@ func (p *pathTable) addPath(to probeTarget) {
 		mtu:         dpr.MaxPacket,
 		why:         whyProbing,
 		probeCount:  rand.Uint32(),
+		distance:    p.filterOf(to.key.peer),
 	}
 	if x.shared {
 		x.onlyMode = dpr.TunnelAndBack // no other reply would reach this host
@@ -258,17 +266,19 @@ func (p *pathTable) nextProbes(now time.Time, log func(*probedPath)) (probes []p
 		isDue := isItsTurn || x.isNew()
 		if isDue {
 			p.startRound(x, now, log)
-			probes = x.appendProbes(probes)
+			probes = x.appendProbes(probes, now)
+		} else if x.needsTiming() {
+			probes = append(probes, x.newProbe(x.best, now))
 		}
 		switch {
 		case x.searches > 0:
 			x.searches--
 			p.updateMTU(x)
-			probes = p.appendTrials(probes, x, searchSteps)
+			probes = p.appendTrials(probes, x, searchSteps, now)
 		case isDue && x.best != nil:
-			probes = p.appendTrials(probes, x, 1) // the path may have become wider
+			probes = p.appendTrials(probes, x, 1, now) // the path may have become wider
 		}
-		if x.isNew() || x.searches > 0 {
+		if x.isNew() || x.searches > 0 || x.needsTiming() {
 			hurried += len(probes) - before
 		}
 	}
@@ -345,7 +355,7 @@ func (p *pathTable) findLongestIdle() (oldest *probedPath) {
 // appendProbes appends a probe for the mode in use, for each better one, and for TunnelAndBack. If the last
 // probe in the mode in use got no reply, it probes the other modes, too. Those that it leaves out count as
 // broken until they are probed again.
-func (x *probedPath) appendProbes(probes []probe) []probe {
+func (x *probedPath) appendProbes(probes []probe, now time.Time) []probe {
 	hasBetter := false // an earlier candidate is in use, and its last probe has got a reply
 	for i := range x.candidates {
 		c := &x.candidates[i]
@@ -359,13 +369,13 @@ func (x *probedPath) appendProbes(probes []probe) []probe {
 			hasBetter = true
 		}
 		c.pending++
-		probes = append(probes, x.newProbe(c))
+		probes = append(probes, x.newProbe(c, now))
 	}
 	return probes
 }
 
 // appendTrials appends n probes that are longer than those of the best candidate, unless these are full-size.
-func (p *pathTable) appendTrials(probes []probe, x *probedPath, n int) []probe {
+func (p *pathTable) appendTrials(probes []probe, x *probedPath, n int, now time.Time) []probe {
 	for i := range n {
 		size := x.size + (1 << i)
 		if size >= dpr.MaxPacket {
@@ -378,7 +388,7 @@ func (p *pathTable) appendTrials(probes []probe, x *probedPath, n int) []probe {
 			t.seq = p.newSeq(x)
 		}
 		t.mode = x.best.mode
-		probes = append(probes, x.newProbe(t))
+		probes = append(probes, x.newProbe(t, now))
 	}
 	return probes
 }
@@ -510,10 +520,11 @@ func modeOfPort(port uint16) dpr.ForwardingMode {
 }
 
 // newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
-func (x *probedPath) newProbe(c *candidate) probe {
+func (x *probedPath) newProbe(c *candidate, now time.Time) probe {
 	x.probeCount++
 	offset := uint16(x.probeCount<<2 | uint32(c.mode)) // the lowest two bits tell the reflector the mode
 	port := datapath.FirstProbePort + offset%datapath.ProbePortCount
+	*x.sent.slotOf(port) = sendTime{port, now}
 	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: datapath.ProbeWindow}
 	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
@@ -525,7 +536,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 }
 
 // handleReply records the reply to a probe.
-func (p *pathTable) handleReply(h *header.Packet, log func(*probedPath)) {
+func (p *pathTable) handleReply(h *header.Packet, now time.Time, log func(*probedPath)) {
 	seq := h.Ack - 1
 	x := p.bySeq[seq]
 	if x == nil {
@@ -534,6 +545,7 @@ func (p *pathTable) handleReply(h *header.Packet, log func(*probedPath)) {
 	if h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
 		return
 	}
+	p.timeReply(x, h.DstPort, now)
 	matches := func(c candidate) bool { return c.seq == seq }
 	if i := slices.IndexFunc(x.candidates, matches); i >= 0 {
 		x.candidates[i].pending = 0

@@ -150,7 +150,7 @@ func (p *pathTable) replyTo(t *testing.T, syn *probe) {
 	require.Equal(t, header.OK, h.Parse(syn.Bytes()))
 	h.Src, h.Dst, h.SrcPort, h.DstPort = h.Dst, h.Src, h.DstPort, h.SrcPort
 	h.Ack = h.Seq + 1
-	p.handleReply(&h, func(*probedPath) {})
+	p.handleReply(&h, time.Now(), func(*probedPath) {})
 }
 
 // A filter between the hosts must take each probe for a new connection.
@@ -217,7 +217,7 @@ func TestWhichRepliesMatchAProbe(t *testing.T) {
 			probes, _ := p.nextProbes(time.Unix(2*round, 0), func(*probedPath) {})
 			h := parsed(t, replyTo(t, probes[0].Packet))
 			tt.change(&h)
-			p.handleReply(&h, func(*probedPath) {})
+			p.handleReply(&h, time.Now(), func(*probedPath) {})
 		}
 		p.publish()
 		require.Equal(t, tt.why, p.results.Load().Describe(nil, nil)["b"][0].Why, name)

@@ -2,7 +2,8 @@
 // the peer's reflector to reply from the frontend. That shows the best forwarding mode of each path, and its MTU.
 // Whether the peer's firewall and server let clients in shows only in real handshakes.
 //
-// paths.go decides which probes are due, reflector.go replies to those of peers, and this file does the I/O.
+// paths.go decides which probes are due, roundtrip.go times them, reflector.go replies to those of peers, and
+// this file does the I/O.
 package probe
 
 import (
@@ -130,6 +131,7 @@ func (p *Prober) Run(ctx context.Context) error {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
+		before := p.Results()
 		select {
 		case <-ctx.Done():
 			return nil
@@ -138,10 +140,13 @@ func (p *Prober) Run(ctx context.Context) error {
 		case <-p.rewired:
 			timer.Reset(p.sendProbes())
 		case reply := <-p.replies:
-			p.table.handleReply(&reply, p.logPath)
+			p.table.handleReply(&reply, time.Now(), p.logPath)
 			p.receiveReplies()
 		}
 		p.table.publish()
+		if now := p.Results(); now != before {
+			p.logDistances(before, now)
+		}
 	}
 }
 
@@ -163,7 +168,7 @@ func (p *Prober) sendProbes() time.Duration {
 // receiveReplies passes the replies that are waiting to the table.
 func (p *Prober) receiveReplies() {
 	for range len(p.replies) {
-		p.table.handleReply(new(<-p.replies), p.logPath)
+		p.table.handleReply(new(<-p.replies), time.Now(), p.logPath)
 	}
 }
 

@@ -14,8 +14,9 @@ import (
 
 // Results are what the probes have found at one moment. They are immutable.
 type Results struct {
-	assumed dpr.ForwardingMode // the mode that is taken to work, if probing is off
-	byPeer  map[string][]pathResult
+	assumed   dpr.ForwardingMode // the mode that is taken to work, if probing is off
+	byPeer    map[string][]pathResult
+	distances map[string]Distance
 }
 
 // A PathStatus is the result of probing the path that a client's packets take: to a peer, and back from the

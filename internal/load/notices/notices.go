@@ -87,6 +87,12 @@ func (t *Notifier) SetServices(services []ServiceConfig) {
 // Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
 func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
+// ReadMeter returns lb.Host.Rate and MeanWait for one of this host's services. Call it about twice a second.
+func (t *Notifier) ReadMeter(service string) (rate float64, meanWait time.Duration) {
+	counts := t.engine.ServiceStats(service)
+	return t.sampler.readMeter(service, counts.Served+counts.RedirectedIn)
+}
+
 // Attach connects a snapshot to the latest counts. It reports whether a peer's notice is current, and whether this
 // host has redirected open flows of the service.
 func (t *Notifier) Attach(service string, snap *lb.Snapshot) (hasNotices, redirects bool) {

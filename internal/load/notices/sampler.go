@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -28,7 +29,10 @@ type queue struct {
 }
 
 // A counter belongs to the sampler. It outlasts a change of the services, since snapshots point to it.
-type counter struct{ atomic.Int32 }
+type counter struct {
+	atomic.Int32
+	meter price.Meter // the sampler's lock guards it
+}
 
 // A sampler keeps the lengths of the queues up to date. They change twice with each request, which is too often to
 // wake the router, and nftables could not. So samples are taken when a connection begins or ends, and by a timer. A
@@ -59,6 +63,13 @@ func (s *sampler) lengthOf(service string) *counter {
 	return cmp.Or((*s.queues.Load())[service].length, new(counter))
 }
 
+// readMeter reads the meter of a service, which has served so many connections. Without a queue the results are 0.
+func (s *sampler) readMeter(service string, served uint64) (rate float64, meanWait time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.lengthOf(service).meter.Read(served, time.Since(s.epoch))
+}
+
 // demand records that a policy reads the queues. It does not block.
 func (s *sampler) demand() {
 	if now := time.Since(s.epoch); s.busyUntil.Swap(int64(now+demandLasts)) <= int64(now) {
@@ -74,7 +85,7 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 	now, wasFast := time.Since(s.epoch), s.isFast
 	if now >= s.earliest {
 		var followConns bool
-		changed, followConns = s.readLengths()
+		changed, followConns = s.readLengths(now)
 		s.cost = min(time.Since(s.epoch)-now, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
 		s.earliest = max(s.earliest, now-fastInterval) + sampleBackoff*s.cost      // cheap samples may come in bursts
 		s.needsTimer = !followConns || !s.seesConns.Load()
@@ -93,7 +104,7 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 
 // readLengths also reports whether all queues follow their connections. A queue does while few connections are idle,
 // since it cannot grow much without new ones.
-func (s *sampler) readLengths() (changed, followConns bool) {
+func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 	clear(s.counts)
 	for _, q := range *s.queues.Load() {
 		if q.load == nil { // one call counts all services
@@ -110,6 +121,7 @@ func (s *sampler) readLengths() (changed, followConns bool) {
 			n = q.load()
 		}
 		length := int32(min(max(n, 0), math.MaxInt32))
+		q.length.meter.Sample(int(length), now)
 		changed = q.length.Swap(length) != length || changed
 	}
 	return changed, followConns

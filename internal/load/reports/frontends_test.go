@@ -38,14 +38,18 @@ func TestFrontendsFitOrAreRefused(t *testing.T) {
 	for services := 1; services <= MaxServices; services++ {
 		for addrs := 1; addrs <= MaxFrontends; addrs++ {
 			r := largeReport()
-			r.Services, r.Frontends = r.Services[:services], r.Frontends[:addrs]
+			r.Services = r.Services[:services]
+			r.Frontends = nil
+			for i := range addrs {
+				r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
+			}
 			for i := range r.Services {
 				r.Services[i].Frontends = r.Frontends
 			}
 			b, err := r.Append(nil, keyring(t, 1))
 			if err != nil {
 				require.ErrorContains(t, err, "use fewer")
-				require.Greater(t, services*addrs, 100, "%d services at %d addresses", services, addrs)
+				require.Greater(t, services*addrs, 2*MaxServices, "%d services at %d addresses", services, addrs)
 				continue
 			}
 			accepted++

@@ -39,6 +39,8 @@ type localService struct {
 	full      bool
 	bridged   bool
 	connStats ConnStats
+	rate      float64
+	meanWait  time.Duration
 	frontends []netip.Addr
 	upSince   time.Time // when it began to accept connections; zero if it does not
 }
@@ -93,5 +95,6 @@ func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow, Unchecked: s.unchecked,
 		Full: s.full, Bridged: s.bridged, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
+		Rate: s.rate, MeanWait: s.meanWait,
 	}
 }

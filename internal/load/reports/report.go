@@ -88,6 +88,9 @@ type ServiceReport struct {
 	Uptime time.Duration
 	// ConnStats summarizes the server's recent connections.
 	ConnStats ConnStats
+	// Rate is the number of new connections in a second, and MeanWait how long they wait for the server; see lb.Host.
+	Rate     float64
+	MeanWait time.Duration
 }
 
 // ConnStats summarize a server's recent TCP connections, as its own host sees them. They are the input of
@@ -228,12 +231,15 @@ func (r *Report) validate() error {
 	return validateNamedResources(r.NamedResources)
 }
 
-// validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
-// MaxServices and MaxFrontends.
+// validateFrontends checks the services' addresses. They must fit in the room that the services leave.
 func (r *Report) validateFrontends() error {
-	room := (MaxServices-len(r.Services))*(serviceLen+uptimeLen+connStatsLen) + MaxFrontends*16
+	const leastRoom = 134 // the bytes that MaxServices leave, if all else is as long as it can be
+	room := leastRoom + (MaxServices-len(r.Services))*(serviceLen+uptimeLen+connStatsLen+waitLen)
 	for _, a := range r.Frontends {
 		room -= a.Unmap().BitLen() / 8
+	}
+	if room < 0 {
+		return fmt.Errorf("loadinfo: Frontends: %d services and %d addresses do not fit in a report: use fewer of either", len(r.Services), len(r.Frontends))
 	}
 	length := 0
 	for i := range r.Services {

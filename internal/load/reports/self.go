@@ -212,6 +212,16 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 	s.connStats = c
 }
 
+// SetWait sets the Rate and the MeanWait of a service. Peers learn of them with the next routine report.
+func (t *Table) SetWait(service string, rate float64, meanWait time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.self.service(HashService(service)); s != nil {
+		s.rate = rate
+		s.meanWait = meanWait
+	}
+}
+
 // wakeAnnouncer makes Announce check for a change now. Until peers know of it, they redirect connections that
 // this host refuses.
 func (t *Table) wakeAnnouncer() {

@@ -95,6 +95,8 @@ func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now t
 		Age:            max(age(rec.lastReport, now), 1), // 0 would mean that it never gets old
 		Live:           c.gauge,
 		LiveAtReport:   c.atReport,
+		Rate:           reported.Rate,
+		MeanWait:       reported.MeanWait,
 		Uptime:         rec.uptime(reported, now),
 		Objects:        rec.objects(reported.ID),
 		Flags:          f,
@@ -238,6 +240,8 @@ func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
 		Load:           l.resources,
 		NamedResources: l.named,
 		Live:           s.conns,
+		Rate:           reported.Rate,
+		MeanWait:       reported.MeanWait,
 		Uptime:         reported.Uptime,
 		Objects:        l.holdings.Objects[id],
 		Flags:          lb.Local | livenessCounts{}.flags(l.state, l.state),

@@ -36,7 +36,9 @@ type watchedPeer struct {
 const minWatched = 8
 
 // Attach chooses which peers to watch for a service. It sets the snapshot's Watch, the Notice of those peers, and
-// Waiting. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
+// Waiting. Call it once the hosts' flags and prices are final, before a policy gets the snapshot. It sends nothing.
+//
+// The nearest peers are watched first. The others get only the spillover, for which their reports are enough.
 //
 // redirected is the number of open connections that this host has redirected. A host that redirects the load
 // of three hosts watches twelve peers, since a fixed subset would be overloaded.
@@ -49,7 +51,9 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 			conns += float64(h.Conns)
 		}
 	}
-	slices.SortFunc(peers, func(a, b rankedHost) int { return cmp.Compare(a.rank, b.rank) })
+	slices.SortFunc(peers, func(a, b rankedHost) int {
+		return cmp.Or(cmp.Compare(a.Price, b.Price), cmp.Compare(a.rank, b.rank))
+	})
 	hostsWorth := float64(redirected) / (conns/float64(max(len(peers), 1)) + 1)
 
 	n.mu.Lock()

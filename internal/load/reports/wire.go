@@ -56,6 +56,7 @@ const (
 	fieldConnStats        = 14 // entries of connStatsLen bytes, in the order of the services
 	fieldHandovers        = 15 // 4 bytes
 	fieldNoTakeover       = 16 // empty
+	fieldWaits            = 17 // entries of waitLen bytes, in the order of the services
 )
 
 // The indexes of addresses that a host lacks.
@@ -78,6 +79,13 @@ const (
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
 const connStatsLen = 2 + 2
+
+// waitLen is the length of a service's Rate and MeanWait, in bytes: two quantities, connections in rateSeconds and
+// microseconds.
+const (
+	waitLen     = 2 + 2
+	rateSeconds = 1000
+)
 
 // serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
 // flags.
@@ -131,7 +139,9 @@ func (r *Report) appendBody(b []byte, keyID uint8, tagBytes int) ([]byte, error)
 	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
-	b = r.appendConnStats(r.appendFields(b))
+	b = r.appendFields(b)
+	b = r.appendConnStats(b)
+	b = r.appendWaits(b)
 	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+tagBytes))
 	return b, nil
 }
@@ -197,6 +207,32 @@ func (r *Report) parseConnStats(v []byte) bool {
 		c, w := &r.Services[i].ConnStats, v[i*connStatsLen:]
 		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
 		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
+	}
+	return true
+}
+
+// appendWaits appends the services' Rate and MeanWait, unless all are 0, as on an idle host.
+func (r *Report) appendWaits(b []byte) []byte {
+	list := make([]byte, 0, MaxServices*waitLen)
+	for _, s := range r.Services {
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(math.Round(s.Rate*rateSeconds))))
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.MeanWait, time.Microsecond))
+	}
+	if !slices.ContainsFunc(list, func(x byte) bool { return x != 0 }) {
+		return b
+	}
+	return appendList(b, fieldWaits, list, waitLen)
+}
+
+// parseWaits reads the services' Rate and MeanWait. They are present for all services or for none.
+func (r *Report) parseWaits(v []byte) bool {
+	if len(v) != waitLen*len(r.Services) {
+		return len(v) == 0
+	}
+	for i := range r.Services {
+		entry := v[i*waitLen:]
+		r.Services[i].Rate = float64(decodeQuantity(binary.BigEndian.Uint16(entry))) / rateSeconds
+		r.Services[i].MeanWait = decodeTime(binary.BigEndian.Uint16(entry[2:]), time.Microsecond)
 	}
 	return true
 }
@@ -366,7 +402,7 @@ func parseBody(body []byte) (r Report, err error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
-	var uptimes, frontends, connStats []byte
+	var uptimes, frontends, connStats, waits []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
@@ -380,6 +416,8 @@ func (r *Report) parseFields(b []byte) error {
 			uptimes = append(uptimes, value...)
 		case fieldConnStats:
 			connStats = append(connStats, value...)
+		case fieldWaits:
+			waits = append(waits, value...)
 		case fieldServiceFrontends:
 			frontends = append(frontends, value...)
 		}
@@ -390,6 +428,9 @@ func (r *Report) parseFields(b []byte) error {
 	}
 	if !r.parseConnStats(connStats) {
 		return fmt.Errorf("%w: connection statistics of %d bytes on %d services", ErrMalformed, len(connStats), len(r.Services))
+	}
+	if !r.parseWaits(waits) {
+		return fmt.Errorf("%w: waits of %d bytes on %d services", ErrMalformed, len(waits), len(r.Services))
 	}
 	if !r.parseServiceFrontends(frontends) {
 		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))

@@ -59,7 +59,7 @@ func largeReport() Report {
 		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
 		Cluster: math.MaxUint64, State: Draining, Final: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
-	for i := range MaxFrontends {
+	for i := range MaxFrontends / 2 { // no more fit beside so many services
 		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
 	}
 	for i := range maxTakeovers {
@@ -69,6 +69,7 @@ func largeReport() Report {
 		r.Services = append(r.Services, ServiceReport{
 			ID: ServiceID(i), Conns: math.MaxUint32, Weight: uint16(i),
 			Uptime: 2047 << 31 * time.Millisecond, Slow: true, ConnStats: ConnStats{Duration: 2 * time.Millisecond, ResponseBytes: 1500, Ejection: 3},
+			Rate: 1.5, MeanWait: 2 * time.Millisecond,
 		})
 	}
 	for i := range MaxNamedResources {

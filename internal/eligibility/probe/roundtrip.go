@@ -1,0 +1,171 @@
+package probe
+
+import (
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/load/price"
+)
+
+// The replies to probes tell how far a peer is. But routers reply, and a router that starts or starves does so late: on a
+// busy LAN, by up to 50 ms. Two things tell such lateness from distance. It only ever adds to a round trip, so the least
+// of many samples counts. And it scatters, while a distance gives the same time again and again.
+//
+// So a peer is near until it has proved to be far, and one quick reply makes it near again.
+
+const (
+	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
+	MaxRoundTrip = 300 * time.Millisecond
+	// nearRoundTrip is the round-trip time below which a far peer is near again. The gap keeps a peer from flapping.
+	nearRoundTrip = price.FarRoundTrip * 4 / 5
+
+	// maxSamples is how many of the latest samples count. If all of them are long, the peer is far, however they scatter.
+	maxSamples = 32
+	// With minSamples it is far already, if minAgreeing of them agree with the least.
+	minSamples  = 12
+	minAgreeing = 4
+	// Probes that are sent within sampleSpacing meet the same lateness, so they give only one sample.
+	sampleSpacing = fastProbeInterval / 2
+	// resolution is the least difference between two round-trip times that matters.
+	resolution = 200 * time.Microsecond
+)
+
+// A Distance says how far a peer is.
+type Distance struct {
+	// RoundTrip is about the least time that probes have lately taken to the peer and back.
+	RoundTrip time.Duration
+	// IsFar says that the peer has proved to be so far that redirects have a price.
+	IsFar bool
+}
+
+// A distanceFilter finds the Distance of one peer, from the probes of all its paths.
+type distanceFilter struct {
+	Distance
+	samples  []time.Duration // the oldest first
+	lastSent time.Time       // when the probe of the latest sample was sent
+}
+
+// add records a reply, and reports whether the Distance has changed.
+func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
+	took := received.Sub(sent)
+	if took >= probeInterval {
+		return false // a router has hung, and now replies to many old probes at once
+	}
+	isFirst := len(f.samples) == 0
+	if !isFirst && sent.Sub(f.lastSent) < sampleSpacing {
+		latest := &f.samples[len(f.samples)-1]
+		*latest = min(*latest, took)
+	} else {
+		if len(f.samples) == maxSamples {
+			f.samples = slices.Delete(f.samples, 0, 1)
+		}
+		f.samples = append(f.samples, took)
+		f.lastSent = sent
+	}
+
+	least := slices.Min(f.samples)
+	isFar := f.judge(least)
+	if !isFirst && isFar == f.IsFar && agree(least, f.RoundTrip) {
+		return false // each change makes the node set up its peers again
+	}
+	f.Distance = Distance{RoundTrip: least, IsFar: isFar}
+	return true
+}
+
+// judge reports whether the peer is far, given its least sample.
+func (f *distanceFilter) judge(least time.Duration) (isFar bool) {
+	if f.IsFar {
+		return least >= nearRoundTrip
+	}
+	if least < price.FarRoundTrip || len(f.samples) < minSamples {
+		return false
+	}
+	agreeing := 0
+	for _, sample := range f.samples {
+		if agree(sample, least) {
+			agreeing++
+		}
+	}
+	return agreeing >= minAgreeing || len(f.samples) == maxSamples
+}
+
+// agree reports whether two round-trip times are about the same.
+func agree(a, b time.Duration) bool { return (a - b).Abs() <= resolution+min(a, b)/16 }
+
+// needsSamples reports whether the peer seems to be far, but has yet to prove it. That ends with maxSamples at the latest.
+func (f *distanceFilter) needsSamples() bool {
+	return !f.IsFar && len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
+}
+
+// sendTimes remembers when the latest probes of a path were sent. It knows them by their ports. Their sequence numbers
+// stay the same from round to round, and by these a late reply would pass for a quick one to the next probe.
+type sendTimes [64]sendTime
+
+type sendTime struct {
+	port uint16
+	at   time.Time
+}
+
+// slotOf returns the place for a port. The port's lowest two bits hold the mode, and the others count.
+func (t *sendTimes) slotOf(port uint16) *sendTime { return &t[int(port>>2)%len(t)] }
+
+// timeReply takes a sample from the reply to the probe that was sent from a port.
+func (p *pathTable) timeReply(x *probedPath, port uint16, now time.Time) {
+	sent := x.sent.slotOf(port)
+	if sent.port == port && x.distance.add(sent.at, now) {
+		p.outdated = true
+	}
+}
+
+// filterOf returns the filter that the paths to a peer share, or a new one if there is no path yet.
+func (p *pathTable) filterOf(peer string) *distanceFilter {
+	for key, x := range p.paths {
+		if key.peer == peer {
+			return x.distance
+		}
+	}
+	return new(distanceFilter)
+}
+
+// needsTiming reports whether a path gets further probes between its rounds, which only measure the round trip. Until
+// a far peer is known as such, it gets clients for nothing. These probes never count as lost: several are in flight
+// at once, and a sound path would seem broken.
+func (x *probedPath) needsTiming() bool {
+	return x.best != nil && !x.silent && x.distance.needsSamples()
+}
+
+// Distances returns the distance of each peer that has replied to a probe, by its ID. Do not change the map.
+func (r *Results) Distances() map[string]Distance { return r.distances }
+
+// Allowance returns the round-trip time that a deadline must allow for a peer. A peer that has yet to reply may be as far
+// as any. But if probing is off, all peers are taken to be near.
+func (r *Results) Allowance(peer string) time.Duration {
+	d, isKnown := r.distances[peer]
+	if !isKnown && r.assumed == dpr.NoPath {
+		return MaxRoundTrip
+	}
+	return d.RoundTrip
+}
+
+// LongestRoundTrip returns the round-trip time of the farthest peer that has replied, or 0.
+func (r *Results) LongestRoundTrip() (longest time.Duration) {
+	for _, d := range r.distances {
+		longest = max(longest, d.RoundTrip)
+	}
+	return longest
+}
+
+// logDistances logs the peers that have become far, or near again.
+func (p *Prober) logDistances(before, now *Results) {
+	for peer, d := range now.distances {
+		switch wasFar := before.distances[peer].IsFar; {
+		case d.IsFar && !wasFar:
+			p.log.Info("a peer is far, so redirects to it have a price", "event", "peer-far",
+				"peer", peer, "round_trip", d.RoundTrip.Round(resolution))
+		case wasFar && !d.IsFar:
+			p.log.Info("a peer is near again", "event", "peer-near",
+				"peer", peer, "round_trip", d.RoundTrip.Round(resolution))
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package probe
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+const ms = time.Millisecond
+
+// probeWithDelay probes a peer behind a source filter for three minutes. delay gives the round trip of the probes that
+// are sent at some time. It returns the times at which the peer became far or near, and the last results.
+func probeWithDelay(t *testing.T, delay func(at time.Duration) time.Duration) (changes []time.Duration, _ *Results) {
+	type reply struct {
+		header.Packet
+		due time.Duration
+	}
+	var replies []reply
+	var nextRound time.Duration
+	p := newTestTable("b")
+	began := time.Now()
+	mustWork := func(x *probedPath) { require.Empty(t, x.why) }
+	for at := time.Duration(0); at < 3*time.Minute; {
+		if len(replies) > 0 && replies[0].due <= nextRound {
+			at = replies[0].due
+			p.handleReply(&replies[0].Packet, began.Add(at), mustWork)
+			replies = replies[1:]
+		} else {
+			at = nextRound
+			probes, wait := p.nextProbes(began.Add(at), mustWork)
+			nextRound += wait
+			due := at + delay(at)
+			for _, syn := range probes {
+				if syn.mode == dpr.TunnelAndBack {
+					replies = append(replies, reply{parsed(t, replyTo(t, syn.Packet)), due})
+				}
+			}
+			slices.SortStableFunc(replies, func(a, b reply) int { return int(a.due - b.due) })
+		}
+		p.publish()
+		wasFar := len(changes)%2 == 1
+		if p.results.Load().Distances()["b"].IsFar != wasFar {
+			changes = append(changes, at)
+		}
+	}
+	return changes, p.results.Load()
+}
+
+func TestDistances(t *testing.T) {
+	type delay = func(time.Duration) time.Duration
+	rnd := rand.New(rand.NewPCG(1, 2))
+	between := func(low, high time.Duration) delay {
+		return func(time.Duration) time.Duration { return low + time.Duration(rnd.Int64N(int64(high-low))) }
+	}
+	during := func(from, to time.Duration, then, otherwise delay) delay {
+		return func(at time.Duration) time.Duration {
+			if from <= at && at < to {
+				return then(at)
+			}
+			return otherwise(at)
+		}
+	}
+	const s = time.Second
+	lan, starved := between(ms/10, ms), between(6*ms, 80*ms)
+	for _, tt := range []struct {
+		name      string
+		delay     delay
+		changesBy []time.Duration // it becomes far and near in turn, by these times
+		roundTrip time.Duration
+	}{
+		{"a LAN", lan, nil, 0},
+		{"a slow start", during(0, 3*s, starved, lan), nil, 0},
+		{"starved for a while", during(10*s, 35*s, starved, lan), nil, 0},
+		{"starved for long", during(10*s, 80*s, starved, lan), []time.Duration{80 * s, 82 * s}, 0},
+		{"a cloud", between(2*ms, 3*ms), nil, 2 * ms},
+		{"another site", between(30*ms, 31*ms), []time.Duration{2 * s}, 30 * ms},
+		{"just beyond the pace of new probes", between(101*ms, 102*ms), []time.Duration{2 * s}, 101 * ms},
+		{"another continent", between(300*ms, 301*ms), []time.Duration{2 * s}, 300 * ms},
+		{"a path that jitters", between(30*ms, 60*ms), []time.Duration{4 * s}, 31 * ms},
+		{"at the threshold", during(40*s, 90*s, between(45*ms/10, 5*ms), between(5*ms, 55*ms/10)), []time.Duration{2 * s}, 5 * ms},
+		{"a longer route", during(0, 20*s, lan, between(30*ms, 31*ms)), []time.Duration{60 * s}, 30 * ms},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			changes, results := probeWithDelay(t, tt.delay)
+			require.Len(t, changes, len(tt.changesBy))
+			for i := range changes {
+				require.LessOrEqual(t, changes[i], tt.changesBy[i])
+			}
+			require.InDelta(t, tt.roundTrip, results.Allowance("b"), float64(ms+tt.roundTrip/8))
+			require.Equal(t, MaxRoundTrip, results.Allowance("one that has never replied"))
+		})
+	}
+}

@@ -1,0 +1,68 @@
+package price
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+const ms = time.Millisecond
+
+func TestPrices(t *testing.T) {
+	const page, download = 60_000, 2_000_000
+	for name, tt := range map[string]struct {
+		path  Path
+		bytes uint32
+		want  time.Duration
+	}{
+		"downloads on a LAN":           {Path{}, download, 0},
+		"a router that starts slowly":  {Path{RoundTrip: 50 * ms}, page, 0},
+		"pages in a cloud":             {Path{RoundTrip: 2 * ms, RepliesReturn: true}, page, 0},
+		"downloads in a cloud":         {Path{RoundTrip: 2 * ms, RepliesReturn: true}, download, 15 * ms},
+		"another site":                 {Path{RoundTrip: 30 * ms, IsFar: true, RepliesReturn: true}, page, 90 * ms},
+		"one that may reply by itself": {Path{RoundTrip: 30 * ms, IsFar: true}, page, 45 * ms},
+	} {
+		require.Equal(t, tt.want, tt.path.Price(tt.bytes), name)
+	}
+}
+
+func TestMeterFollowsItsClients(t *testing.T) {
+	var m Meter
+	var rate float64
+	var meanWait time.Duration
+	now := time.Hour
+	served := uint64(1_000_000) // by an earlier process
+	var ends []time.Duration
+	// serve lets a client come in each gap for some time, and wait.
+	serve := func(gap, wait, span time.Duration) {
+		for end := now + span; now < end; {
+			if gap > 0 && now%gap == 0 {
+				served++
+				ends = append(ends, now+wait)
+			}
+			for len(ends) > 0 && ends[0] <= now {
+				ends = ends[1:]
+			}
+			m.Sample(len(ends), now)
+			now += ms
+			if now%(500*ms) == 0 {
+				rate, meanWait = m.Read(served, now)
+			}
+		}
+	}
+
+	serve(100*ms, 30*ms, 2*time.Second)
+	require.InEpsilon(t, 10, rate, 0.05)
+	require.InEpsilon(t, 30*ms, meanWait, 0.05)
+
+	serve(5*ms, 30*ms, 500*ms)
+	require.InEpsilon(t, 200, rate, 0.05, "a crowd shows at once")
+	require.InEpsilon(t, 30*ms, meanWait, 0.05, "and is no queue")
+
+	serve(20*ms, 600*ms, 12*time.Second)
+	require.InEpsilon(t, 600*ms, meanWait, 0.05)
+
+	serve(0, 0, 20*time.Second)
+	require.Less(t, meanWait, 10*ms, "an idle host is tried again")
+}
