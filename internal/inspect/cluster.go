@@ -73,6 +73,9 @@ type Path struct {
 	OK       bool           `json:"ok"`
 	Why      string         `json:"why"`
 	MTU      int            `json:"mtu_bytes"`
+	// RoundTrip is the time to the peer and back, or 0 if it is unknown. Far says that redirects have a price for that.
+	RoundTrip float64 `json:"round_trip_seconds"`
+	Far       bool    `json:"far"`
 }
 
 // A Takeover lists addresses that a host announces in place of their owner.
@@ -122,7 +125,10 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 			if p.Mode == dpr.NoPath {
 				mode = "unreached"
 			}
-			view.Paths[peer] = append(view.Paths[peer], Path{p.Service, p.Frontend, mode, p.OK, p.Why, s.MTU[peer]})
+			view.Paths[peer] = append(view.Paths[peer], Path{
+				Service: p.Service, Frontend: p.Frontend, Mode: mode, OK: p.OK, Why: p.Why, MTU: s.MTU[peer],
+				RoundTrip: s.Distances[peer].RoundTrip.Seconds(), Far: s.Distances[peer].IsFar,
+			})
 		}
 	}
 	for _, t := range s.Takeovers {

@@ -72,6 +72,7 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 		}
 	}
 	list = doctor.MergeUnreachable(list)
+	list = append(list, doctor.ExamineDistances(&s)...)
 	if name := cmp.Or(req.URL.Query().Get("name"), r.extras.Load().DNSName); name != "" {
 		described := make(map[string]doctor.Description)
 		for host, reply := range describeRPC.callAll(ctx, r, struct{}{}) {

@@ -159,6 +159,7 @@ func clusterRemarks(v *inspect.Cluster) (lines []string) {
 	}
 	for i := range v.Hosts {
 		if h := &v.Hosts[i]; h.ID == v.Host {
+			lines = append(lines, roundTripRemark(h)...)
 			verdict := "should not be switched off now"
 			if h.MayStop {
 				verdict = "may be switched off"
@@ -167,6 +168,26 @@ func clusterRemarks(v *inspect.Cluster) (lines []string) {
 		}
 	}
 	return lines
+}
+
+// roundTripRemark returns a line with a host's round-trip time to each peer, or none if no peer has replied.
+func roundTripRemark(h *inspect.Host) []string {
+	var times []string
+	for _, peer := range slices.Sorted(maps.Keys(h.Paths)) {
+		paths := h.Paths[peer]
+		if len(paths) == 0 || paths[0].RoundTrip == 0 {
+			continue
+		}
+		text := fmt.Sprintf("%.1f ms to %s", 1000*paths[0].RoundTrip, peer)
+		if paths[0].Far {
+			text += " (far)"
+		}
+		times = append(times, text)
+	}
+	if len(times) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("Round trips from %s: %s.", h.ID, strings.Join(times, ", "))}
 }
 
 // showFlow prints one line of "carom flows".

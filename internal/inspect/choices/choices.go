@@ -40,7 +40,8 @@ type slot struct {
 	conns       [maxCandidates]int32 // of the summary's candidates, when it was made
 	waiting     [maxCandidates]int32
 	fresh       [maxCandidates]bool // whether these were pushed
-	chosenConns int32               // connections of the chosen host, if the cluster has more hosts than candidates
+	chosenConns int32               // connections of the chosen host, which need not be a candidate
+	chosenPrice time.Duration       // the price of the chosen host
 }
 
 // A snapshotSummary has what all choices from one snapshot have in common.
@@ -109,7 +110,8 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 		entry.conns[k], entry.waiting[k] = int32(hosts[i].Estimate()), hosts[i].Waiting.Load()
 		_, entry.fresh[k] = hosts[i].FreshConns()
 	}
-	if made.Action == lb.Redirect && !x.isComplete {
+	if made.Action == lb.Redirect {
+		entry.chosenPrice = hosts[made.Host].Price
 		entry.chosenConns = int32(hosts[made.Host].Estimate())
 	}
 }
@@ -124,6 +126,7 @@ type Record struct {
 	waiting     [maxCandidates]int32
 	fresh       [maxCandidates]bool
 	chosenConns int32
+	chosenPrice time.Duration
 	IsQuota     bool
 }
 
@@ -157,7 +160,7 @@ func (e *slot) read() Record {
 	if e.summary == nil {
 		return Record{}
 	}
-	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.waiting, e.fresh, e.chosenConns, e.isQuota}
+	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.waiting, e.fresh, e.chosenConns, e.chosenPrice, e.isQuota}
 }
 
 const (

@@ -197,3 +197,29 @@ func TestExclusionIsExplained(t *testing.T) {
 	c := made.Index().byHash[7]
 	require.Equal(t, "h01 may get no new connections: it is ill", c.Explain("h01").Text)
 }
+
+func TestPricesAreExplained(t *testing.T) {
+	const ms = time.Millisecond
+	for _, tt := range []struct {
+		policy lb.Policy
+		wait   time.Duration
+		want   string
+	}{
+		{policies.LeastConnections{}, 700 * ms, "the detour was worth its price of 90 ms: clients waited 700 ms at h01, which had a queue of 30, and 100 ms at h02"},
+		{policies.LeastConnections{}, 110 * ms, "h02 had fewer connections, but the detour was not worth its price of 90 ms: clients waited 110 ms at h01"},
+		{policies.Stay{}, 700 * ms, "no other host was clearly better"},
+	} {
+		var waiting atomic.Int32
+		waiting.Store(30)
+		s := snapshotOf(30, 1)
+		s.Hosts[0].Waiting = lb.GaugeOf(&waiting)
+		s.Hosts[0].Rate = 40
+		s.Hosts[0].MeanWait = tt.wait
+		s.Hosts[1].MeanWait = 100 * ms
+		s.Hosts[1].Price = 90 * ms
+		made := new(Log)
+		recordingInto(made, tt.policy).Build(s).Pick(lb.Flow{Conn: 1}, 0)
+		c := made.Index().byHash[1]
+		require.Contains(t, c.Explain("h01").Text, tt.want)
+	}
+}

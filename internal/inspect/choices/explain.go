@@ -33,6 +33,9 @@ type Candidate struct {
 	Eligible    bool    `json:"eligible"`
 	// Waiting is lb.Host.Waiting, or nil for a peer without a load notice.
 	Waiting *int `json:"waiting,omitempty"`
+	// MeanWait and Price are those of lb.Host.
+	MeanWait float64 `json:"mean_wait_seconds"`
+	Price    float64 `json:"price_seconds"`
 	// Fresh is set if Connections is from a load notice, and not from the report.
 	Fresh bool `json:"fresh"`
 	// Compared is set if the policy is known to have looked at this host for this connection.
@@ -49,6 +52,7 @@ func (c *Record) Explain(self string) *Why {
 		view.Candidates = append(view.Candidates, Candidate{
 			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.excluded[h.ID],
 			Age: (h.Age + c.At.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
+			MeanWait: h.MeanWait.Seconds(), Price: h.Price.Seconds(),
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0
@@ -83,6 +87,9 @@ func describeFlags(f lb.Flags) string {
 func (c *Record) describe(seen []Candidate, self string) string {
 	own := slices.IndexFunc(seen, func(v Candidate) bool { return v.ID == self })
 	chosen := slices.IndexFunc(c.summary.index, func(i int32) bool { return int(i) == c.choice.Host })
+	if text := c.describePrice(seen, own, chosen); text != "" {
+		return text
+	}
 	switch {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"

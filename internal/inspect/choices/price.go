@@ -1,0 +1,56 @@
+package choices
+
+import (
+	"fmt"
+
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// heedsPrices reports whether a policy is known to give distant peers only the spillover.
+func heedsPrices(p lb.Policy) bool {
+	switch p := p.(type) {
+	case policies.LeastConnections, policies.PowerOfD, policies.ResourceLoad, policies.Holders, policies.Spillover:
+		return true
+	case *policies.SlowStart:
+		return heedsPrices(p.Policy)
+	}
+	return false
+}
+
+// describePrice returns the reason for a choice if a price has had a part in it, and otherwise "". own and chosen
+// are indexes of the candidates, or -1.
+func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
+	if own < 0 || !seen[own].Eligible || !heedsPrices(c.summary.policy) {
+		return ""
+	}
+	here := &seen[own]
+	switch c.choice.Action {
+	case lb.Redirect:
+		if c.chosenPrice == 0 {
+			return ""
+		}
+		if chosen < 0 {
+			return fmt.Sprintf("the detour was worth its price of %s: clients waited %s at %s",
+				milliseconds(c.chosenPrice.Seconds()), milliseconds(here.MeanWait), here.ID)
+		}
+		return "the detour was worth " + comparePrice(here, &seen[chosen])
+	case lb.Serve:
+		for i := range seen {
+			peer := &seen[i]
+			isLessLoaded := peer.Connections*here.Weight < here.Connections*peer.Weight
+			if peer.Eligible && peer.Price > 0 && isLessLoaded {
+				return peer.ID + " had fewer connections, but the detour was not worth " + comparePrice(here, peer)
+			}
+		}
+	}
+	return ""
+}
+
+// comparePrice gives the figures that decide whether a client spills over to a peer.
+func comparePrice(here, peer *Candidate) string {
+	return fmt.Sprintf("its price of %s: clients waited %s at %s, which had a queue of %d, and %s at %s",
+		milliseconds(peer.Price), milliseconds(here.MeanWait), here.ID, *here.Waiting, milliseconds(peer.MeanWait), peer.ID)
+}
+
+func milliseconds(seconds float64) string { return fmt.Sprintf("%.0f ms", 1000*seconds) }
