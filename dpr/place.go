@@ -41,6 +41,8 @@ const (
 	preferByLoad preference = iota
 	// preferThisHost takes this host if it is eligible. It needs no path, and the client may have waited already.
 	preferThisHost
+	// onlyThisHost takes no peer.
+	onlyThisHost
 )
 
 // placeAgain chooses where a handshake goes on after the hosts that were tried have failed it. This host is the last
@@ -52,7 +54,7 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 		return 0, localIsUntried
 	}
 	canTryLocal := localIsUntried && c.self >= 0 && !c.localHasFlag(lb.Unhealthy)
-	if len(tried) >= maxTries {
+	if len(tried) >= maxTries || prefers == onlyThisHost {
 		return 0, canTryLocal
 	}
 

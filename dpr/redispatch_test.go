@@ -110,28 +110,21 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 	})
 }
 
-func TestResetOfAFirewallHoldsWhileThePeerAdmitsOthers(t *testing.T) {
-	eachFamily(t, func(t *testing.T, h handshake) {
-		nextClient := func() {
+func TestResetOfAFirewallLeadsOnlyToTheEntryHost(t *testing.T) {
+	for _, flags := range []lb.Flags{0, lb.Draining} {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			h.setFlags(map[string]lb.Flags{"h1": flags})
+			h.requireForward(h.send(syn, 1000, 0), "h2")
+			h.send(ack, 1001, 1) // the peer admits others
+
 			h.from = netip.AddrPortFrom(h.from.Addr(), h.from.Port()+1)
 			h.requireForward(h.send(syn, 1000, 0), "h2")
-		}
-		isRefused := func() bool {
-			nextClient()
-			if h.fromPeer("h2", h.reset(firewallWindow)).Verdict == dpr.ToNetwork {
-				require.Empty(t, h.after(0))
-				return true
-			}
-			require.Equal(t, dpr.ToStack, h.after(0)[0].Verdict, "only the entry host may get it")
-			return false
-		}
-		require.False(t, isRefused(), "the peer has never admitted anybody")
-		for range 2 {
-			nextClient()
-			h.send(ack, 1001, 1)
-			require.Equal(t, []bool{true, true, true, false}, []bool{isRefused(), isRefused(), isRefused(), isRefused()})
-		}
-	})
+			require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(firewallWindow)).Verdict)
+			require.Equal(t, dpr.ToStack, h.after(0)[0].Verdict)
+			h.fromNetwork(h.reset(refusalWindow))
+			require.Empty(t, h.after(0), "no other peer gets the client, although no server listens here")
+		})
+	}
 }
 
 func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {

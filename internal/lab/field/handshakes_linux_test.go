@@ -92,7 +92,7 @@ var handshakeSituations = []situation{
 	{name: "late-syn-ack", warns: []string{logtest.Rescues}, hosts: 2, arrange: redirectAll, play: acceptLate},
 	{name: "late-syn-ack-third-host", warns: []string{logtest.Rescues}, arrange: redirectAll, play: acceptLate},
 	{
-		name: "server-restart", warns: []string{logtest.ServerDown},
+		name: "server-restart", warns: []string{logtest.ServerDown, logtest.Rescues},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			for _, h := range s.hosts {
@@ -288,7 +288,7 @@ func ejectAndReinstate(s *site) {
 	s.dialMany(h1, 12, s.hold)
 }
 
-// stopServers requires that clients are served while any server listens, unless a firewall refuses them.
+// stopServers requires that clients are served while any server listens, unless the entry host's firewall refuses them.
 func stopServers(s *site) {
 	h1 := s.host(1)
 	var listeners []net.Listener
@@ -317,10 +317,18 @@ func stopServers(s *site) {
 	}
 	s.dialMany(h1, 12, (*connection).Close)
 	if !s.control {
-		for _, h := range s.hosts[:2] {
+		for _, h := range []*host{h1, s.host(3)} { // a ban may get the peer ejected, and h2 must get clients below
 			h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
-				ip saddr 203.0.113.10 reject with tcp reset; ip6 saddr 2001:db8:3::10 tcp dport 80 reject with tcp reset; }; }'`)
-			await(s.t, "a ban at "+h.Name()+" refuses the client", func() (string, bool) { return "", countRefusals() > 0 })
+				ip saddr 203.0.113.10 counter reject with tcp reset; ip6 saddr 2001:db8:3::10 tcp dport 80 counter reject with tcp reset; }; }'`)
+			await(s.t, "the client meets the ban at "+h.Name(), func() (string, bool) {
+				refusals := countRefusals()
+				if h == h1 {
+					return "", refusals > 0
+				}
+				require.Zero(s.t, refusals, "the entry host's firewall decides")
+				rules := h.shell("nft list table inet ban")
+				return rules, !strings.Contains(rules, "packets 0 ")
+			})
 			h.shell("nft delete table inet ban")
 		}
 	}
