@@ -17,7 +17,7 @@ import (
 
 // placePersistent decides about a new flow of a persistent service.
 func (pl placer) placePersistent(j *job) placement {
-	slot := pl.engine.templates.lock(j.key) // until the end, so that flows that begin together agree
+	slot := pl.engine.templates.lock(pl.view.templateKey(j.key)) // until the end, so that flows that begin together agree
 	defer slot.Unlock()
 
 	var at placement
@@ -100,7 +100,8 @@ func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, h
 func (pl placer) placeStateless(j *job) (peer PeerID, found bool) {
 	var best uint64
 	var input [20]byte
-	copy(input[4:], j.hdr.Src[:])
+	client := bytes16(pl.view.templateKey(j.key).Client)
+	copy(input[4:], client[:])
 	for i := range pl.balancer.Hosts {
 		id, canGo := pl.findUsable(j, &pl.balancer.Hosts[i])
 		if !canGo {
@@ -125,7 +126,7 @@ func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, foun
 	if !pl.balancer.isPersistent() {
 		return 0, false
 	}
-	slot := pl.engine.templates.lock(j.key)
+	slot := pl.engine.templates.lock(pl.view.templateKey(j.key))
 	defer slot.Unlock()
 	if slot.entry == nil {
 		return 0, false

@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"encoding/binary"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -78,9 +79,14 @@ func (v *persistentClient) complete(host string, guesses bool) {
 	v.fromNetwork(dprtest.TCP(v.from, v.to, dprtest.Options{Flags: ack, Seq: seq, Ack: map[bool]uint32{false: isn + 1, true: isn + 2}[guesses]}))
 }
 
-// next returns a client with another address.
+// next returns another client. With IPv6 it has another /64.
 func (v *persistentClient) next() *persistentClient {
-	return &persistentClient{v.fixture, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
+	addr := v.from.Addr().Next()
+	if b := addr.As16(); addr.Is6() {
+		binary.BigEndian.PutUint64(b[:], binary.BigEndian.Uint64(b[:])+1)
+		addr = netip.AddrFrom16(b)
+	}
+	return &persistentClient{v.fixture, netip.AddrPortFrom(addr, 1000), v.to}
 }
 
 func eachPersistentClient(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *persistentClient)) {
@@ -98,6 +104,35 @@ func eachPersistentClient(t *testing.T, cfg dpr.Config, test func(t *testing.T, 
 
 func (v *persistentClient) proto() dpr.Proto {
 	return map[uint16]dpr.Proto{80: dpr.TCP, 53: dpr.UDP}[v.to.Port()]
+}
+
+func TestIPv6ClientIsKnownByItsPrefix(t *testing.T) {
+	for name, tt := range map[string]struct{ first, second, want string }{
+		"a new temporary address": {"2001:db8:c::a", "2001:db8:c:0:8000::b", "h2"},
+		"the next /64":            {"2001:db8:c::a", "2001:db8:c:1::a", "h3"},
+		"the frontend's /64":      {"2001:db8:f::a", "2001:db8:f::b", "h3"},
+		"NAT64":                   {"64:ff9b::192.0.2.1", "64:ff9b::192.0.2.2", "h3"},
+		"NAT64 for local use":     {"64:ff9b:1:7::192.0.2.1", "64:ff9b:1:7::192.0.2.2", "h3"},
+	} {
+		for _, to := range []netip.AddrPort{vip6, dns6} {
+			dial := func(b *fixture, from string) string {
+				return (&persistentClient{b, netip.AddrPortFrom(netip.MustParseAddr(from), 1000), to}).dial()
+			}
+			entry := newFixture(t, dpr.Config{})
+			entry.setCandidates(nil)
+			require.Equal(t, "h2", dial(entry, tt.first), name)
+
+			restarted := newFixture(t, dpr.Config{})
+			restarted.setCandidates(nil)
+			for template := range entry.Templates(entry.now) {
+				restarted.MergeTemplate(&template, restarted.now)
+			}
+			for _, b := range []*fixture{entry, restarted} {
+				b.choose("h3")
+				require.Equal(t, tt.want, dial(b, tt.second), name)
+			}
+		}
+	}
 }
 
 func TestClientFollowsItsFirstFlow(t *testing.T) {

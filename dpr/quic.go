@@ -118,7 +118,7 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	}
 
 	// The client's address leads to a host even if the ID is new.
-	slot := pl.engine.templates.lock(j.key)
+	slot := pl.engine.templates.lock(pl.view.templateKey(j.key))
 	defer slot.Unlock()
 	if slot.entry != nil {
 		host, found = pl.findBoundHost(j, slot.template)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 // A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
@@ -48,12 +49,29 @@ type templateSlot struct {
 	hash     uint64
 }
 
-// lock returns the slot for the client of a flow. Its service must be persistent, or have been.
-func (t *templateTable) lock(flow *flowtable.Key) templateSlot {
-	s := templateSlot{key: *flow}
+// nat64Prefixes are the well-known prefixes into which translators put IPv4 clients (RFC 6052, RFC 8215).
+var nat64Prefixes = [...]netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/48")}
+
+// templateKey returns the key of the template of a flow's client. An IPv6 client is known by its /64, in which it keeps
+// taking new temporary addresses (RFC 8981). But the frontend's own /64 and those of translators have many clients.
+func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
+	key := *flow
+	key.ClientPort = 0
+	key.Port = 0
+
+	client := addrOf(key.Client)
+	isNeighbour := subnet.Of(client) == subnet.Of(v.addrs[key.Addr])
+	isTranslated := slices.ContainsFunc(nat64Prefixes[:], func(p netip.Prefix) bool { return p.Contains(client) })
+	if client.Is6() && !isNeighbour && !isTranslated {
+		key.Client[1] = 0
+	}
+	return key
+}
+
+// lock returns the slot for a result of templateKey. Its service must be persistent, or have been.
+func (t *templateTable) lock(key flowtable.Key) templateSlot {
+	s := templateSlot{key: key}
 	table := t.table.Load()
-	s.key.ClientPort = 0
-	s.key.Port = 0
 	s.hash = table.Hash(&s.key)
 	s.Shard, s.entry = table.FindGuessed(&s.key, s.hash, 0)
 	return s
@@ -90,7 +108,7 @@ func (pl placer) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint
 	if host == nil || !pl.balancer.isPersistent() {
 		return slot, 0
 	}
-	if slot = pl.engine.templates.lock(j.key); slot.entry == nil {
+	if slot = pl.engine.templates.lock(pl.view.templateKey(j.key)); slot.entry == nil {
 		slot.Unlock()
 	}
 	return slot, host.Hash
@@ -115,7 +133,7 @@ func (pl placer) moveClient(j *job, peer PeerID) {
 	}
 }
 
-// findPersistentFlow returns the key and the balancer of a flow, if it was dialled here and its service is
+// findPersistentFlow returns the template's key and the balancer of a flow, if it was dialled here and its service is
 // persistent.
 func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r *balancer, found bool) {
 	key, s := v.keyOf(proto, tuple)
@@ -123,7 +141,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 		return key, r, false
 	}
 	r = s.activeBalancer()
-	return key, r, r.isPersistent()
+	return v.templateKey(&key), r, r.isPersistent()
 }
 
 // FindTemplate (not promised) returns the host that the client of a flow is bound to, if the flow was dialled here.
@@ -132,7 +150,7 @@ func (e control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate
 	if !found {
 		return host, false
 	}
-	slot := e.templates.lock(&key)
+	slot := e.templates.lock(key)
 	defer slot.Unlock()
 	if slot.entry != nil {
 		if h := r.findHash(slot.host()); h != nil {
@@ -149,7 +167,7 @@ func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	if !found {
 		return
 	}
-	slot := e.templates.lock(&key)
+	slot := e.templates.lock(key)
 	defer slot.Unlock()
 	if slot.entry != nil {
 		slot.touch(e.millis(now))
@@ -175,7 +193,7 @@ func (e control) MergeTemplate(t *choice.Template, now time.Time) {
 	if at == nil || at.index != s.index || !s.activeBalancer().isPersistent() {
 		return
 	}
-	slot := e.templates.lock(&key)
+	slot := e.templates.lock(v.templateKey(&key))
 	used := e.millis(now.Add(-t.Idle))
 	defer slot.Unlock()
 	if slot.entry == nil {
@@ -223,7 +241,7 @@ func (e control) ExpireTemplates(at time.Time) {
 	}
 	for entry := range e.templates.all() {
 		if isOver(&entry) {
-			slot := e.templates.lock(&entry.Key)
+			slot := e.templates.lock(entry.Key)
 			if slot.entry != nil && isOver(slot.entry) {
 				slot.Delete(slot.entry)
 			}

@@ -66,7 +66,7 @@ services:
     #persistence: 5m                 # example; default: each connection is placed by itself
     # Clients that always get the host that they dial, even if it drains or is unhealthy:
     # monitoring, deploy scripts, and clients that balance by themselves.
-    #direct: [192.0.2.9/32]          # example; default: none
+    #direct: [192.0.2.9, 10.9.0.0/24]   # example; default: none
     # Whether connections from the cluster's own hosts are balanced. With no, the dialled host
     # serves them, unless it drains, fails its check or has weight 0.
     #balance_peers: no

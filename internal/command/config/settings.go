@@ -221,7 +221,7 @@ func (s *Settings) readService(f *section) {
 		return err
 	})
 	f.duration("persistence", &service.Persistence)
-	readList(f, "direct", &service.Direct, parsePrefix)
+	readList(f, "direct", &service.Direct, parseClients)
 	f.boolean("balance_peers", &service.BalancePeers)
 	readList(f, "backup", &service.Backup, parseBackup)
 	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
@@ -304,6 +304,19 @@ func parsePrefix(text string) (netip.Prefix, error) {
 		return p, errors.New("give a prefix, such as 192.0.2.0/24 or 2001:db8::/64")
 	}
 	return p.Masked(), nil
+}
+
+// parseClients reads a prefix, or the address of a single client.
+func parseClients(text string) (netip.Prefix, error) {
+	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
+		a = a.Unmap()
+		return a.Prefix(a.BitLen())
+	}
+	p, err := parsePrefix(text)
+	if err != nil {
+		return p, errors.New("give an address or a prefix, such as 192.0.2.9 or 2001:db8::/64")
+	}
+	return p, nil
 }
 
 // warnOfReaders warns if all users can read a file with a secret. Its group is usually the router's.

@@ -24,7 +24,7 @@ var applicationSituations = []situation{
 		name: "one-host-is-meant", noNAT: true,
 		arrange: func(s *site) {
 			s.addClients()
-			const rest = bothFamilies + `, policy: rr, direct: [192.168.1.100/32, "2001:db8:3::100/128"]}`
+			const rest = bothFamilies + `, policy: rr, direct: [192.168.1.100, "2001:db8:3:100::1"]}`
 			s.configureAll("services", "[{name: web, port: 80, "+rest+", {name: game, protocol: udp, port: 80, "+rest+
 				", {name: api, port: 443, policy: rr, balance_peers: yes}]")
 			for _, h := range s.hosts {

@@ -46,9 +46,11 @@ var persistenceSituations = []situation{
 // clients is how many addresses of each family addClients makes.
 const clients = 30
 
+// addClients gives each IPv6 client a /64, by which persistence knows it.
 func (s *site) addClients() {
+	s.nat.shell("ip route add 2001:db8:3::/48 via 2001:db8:3::10")
 	s.client.shell(fmt.Sprintf(`for n in $(seq 100 %d); do
-		echo "addr add 192.168.1.$n/24 dev eth0"; echo "addr add 2001:db8:3::$n/64 dev eth0 nodad"; done | ip -batch -`, 99+clients))
+		echo "addr add 192.168.1.$n/24 dev eth0"; echo "addr add 2001:db8:3:$n::1/64 dev eth0 nodad"; done | ip -batch -`, 99+clients))
 }
 
 // A kind is a protocol and an address that clients dial.
@@ -60,7 +62,7 @@ type kind struct {
 // dialAs connects one of the clients of addClients to a port.
 func (s *site) dialAs(client int, k kind, port uint16) *connection {
 	s.t.Helper()
-	from := net.ParseIP(fmt.Sprint(map[bool]string{false: "192.168.1.", true: "2001:db8:3::"}[k.to.Is6()], 100+client))
+	from := net.ParseIP(fmt.Sprintf(map[bool]string{false: "192.168.1.%d", true: "2001:db8:3:%d::1"}[k.to.Is6()], 100+client))
 	dialer := net.Dialer{Timeout: clientTimeout, LocalAddr: map[string]net.Addr{"tcp": &net.TCPAddr{IP: from}, "udp": &net.UDPAddr{IP: from}}[k.network]}
 	c := &connection{entry: "h1"}
 	require.NoError(s.t, s.client.Do(func() (err error) {
