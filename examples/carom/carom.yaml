@@ -145,7 +145,8 @@ keys:
 #weight: 100
 
 # The addresses of peers that this host may use as the source of replies. Default: each peer's
-# addr, and the addresses on the same networks as those of this host's services.
+# addr, and the addresses on the same networks as those of this host's services. Hosts on different
+# networks need it to balance both IPv4 and IPv6: list the networks of all hosts, in both versions.
 #alias_prefixes: [192.0.2.0/24, "2001:db8::/64"]   # example
 
 # Whether this host may take over the addresses of an unreachable host, until that host is back.
