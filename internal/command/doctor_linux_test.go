@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -171,6 +172,48 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 	a.awaitPeers(1)
 	reload("10.2.0.9")
 	a.awaitFinding("reports", "bad", "add 10.2.0.1 to peers on b")
+}
+
+// The doctor names each setting that differs, and does not blame the network for what follows.
+func TestDoctorComparesSettings(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.hosts[0], s.hosts[1]
+	a.run(a.withServices("{name: web, port: 80}, {name: mail, weight: 0, port: [25, 26], direct: [10.0.0.1, 10.0.0.2]}, {name: ftp, weight: 0, port: 21}"))
+	b.run(b.withServices("{name: web, weight: 0, port: 8080, persistence: 5m}, {name: mail, weight: 0, port: [26, 25], direct: [10.0.0.2/32, 10.0.0.1]}, "+
+		"{name: files, weight: 0, port: 21}") + "takeover: no\n")
+	a.awaitPeers(1)
+	b.awaitPeers(1)
+	var said []string
+	for _, f := range a.awaitFinding("settings", "bad", "8080") {
+		if f.Level != "ok" && slices.Contains([]string{"settings", "paths"}, f.What) {
+			said = append(said, f.Level+": "+strings.TrimSuffix(f.Text, ": give all hosts the same"))
+		}
+	}
+	require.ElementsMatch(t, []string{
+		"bad: takeover is no on b, but yes on a",
+		"bad: port of service web is 80 on a, but 8080 on b",
+		"note: persistence of service web is 0s on a, but 5m0s on b",
+		"note: the name of the service at tcp port 21 is files on b, but ftp on a",
+	}, said)
+}
+
+// withServices returns a whole configuration with a list of services.
+func (h *siteHost) withServices(list string) string {
+	return fmt.Sprintf("id: %s\npin: ''\nsocket: %s\naddr: %v\nservices: [%s]\n%s", h.Name(), h.socket(), h.Addr4(), list, keys)
+}
+
+// A host reports a private address, but is listed by a public one. Listing the private one would not help.
+func TestDoctorNamesNAT(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.hosts[0], s.hosts[1]
+	require.NoError(t, b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), s.client.Addr4()))
+	a.run(a.settings("") + keys + "peers: 198.51.100.2\n")
+	b.run(b.settings("") + keys + "peers: [10.2.0.1, 198.51.100.2]\n")
+	b.awaitFinding("other hosts", "note", "this host seems to be behind NAT")
+	require.NotContains(t, fmt.Sprint(a.awaitFinding("health", "bad", "it seems to be behind NAT")), "to peers")
 }
 
 // An address that one host has at a time is no fault of either.

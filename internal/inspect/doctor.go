@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/inspect/events"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // doctorTimeout limits how long the hosts examine themselves and each other.
@@ -63,7 +64,15 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 		}
 	}
 	list := []doctor.Finding{}
+	described := make(map[string]doctor.Description)
+	var describing panics.Group
+	describing.Go(ctx, func() {
+		for host, reply := range describeRPC.callAll(ctx, r, struct{}{}) {
+			described[host] = reply.response
+		}
+	})
 	results := doctorRPC.callAll(ctx, r, ids)
+	describing.Wait()
 	for _, host := range slices.Sorted(maps.Keys(results)) {
 		if reply := results[host]; reply.err == nil {
 			list = append(list, reply.response...)
@@ -73,11 +82,8 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 	}
 	list = doctor.MergeUnreachable(list)
 	list = append(list, doctor.ExamineDistances(&s)...)
+	list = append(list, doctor.CompareSettings(described)...)
 	if name := cmp.Or(req.URL.Query().Get("name"), r.extras.Load().DNSName); name != "" {
-		described := make(map[string]doctor.Description)
-		for host, reply := range describeRPC.callAll(ctx, r, struct{}{}) {
-			described[host] = reply.response
-		}
 		list = append(list, doctor.ExamineName(ctx, &s, name, described)...)
 	}
 	writeJSON(w, list)

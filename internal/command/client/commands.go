@@ -359,8 +359,9 @@ func doctorCommand(examineStopped Examiner) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "doctor", Short: "Find common problems, on hosts and between them, and say how to fix them", Args: cli.ArgCount(0, 0),
 		Long: `Check what often goes wrong, on each host and from each host to each other: privileges, kernel, firewalls,
-source filters, full-size packets, keys and IDs, clocks, a full connection tracking table, the cluster's
-name in DNS. The exit status is 1 if something is wrong. If no router is running, only this host is checked.`,
+source filters, full-size packets, NAT, keys and IDs, settings that differ, clocks, a full connection tracking
+table, the cluster's name in DNS.
+The exit status is 1 if something is wrong. If no router is running, only this host is checked.`,
 	}
 	connect, asJSON, file := clientFlag(cmd), jsonFlag(cmd), cli.ConfigFlag(cmd)
 	name := cmd.Flags().String("name", "", "compare this `name` in DNS with the hosts; default: dns.name of the configuration")

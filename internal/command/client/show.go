@@ -242,28 +242,18 @@ func showFindings(out io.Writer, list []doctor.Finding) error {
 		return nil
 	}
 	out = sanitizer{out}
-	tried, wrong, level := make(map[string]int), make(map[string][]string), make(map[string]string)
-	for i := range list {
-		f := &list[i]
-		tried[f.What]++
-		if f.Level == "ok" {
-			continue
-		}
-		text := f.Text
-		if f.Peer == "" && f.Host != "" {
-			text = f.Host + ": " + text
-		}
-		if !slices.Contains(wrong[f.What], text) { // all hosts may say the same about a peer
-			wrong[f.What] = append(wrong[f.What], text)
-		}
-		if level[f.What] != "bad" { // a note must not hide a failure
+	byCheck := make(map[string][]doctor.Finding)
+	level := make(map[string]string)
+	for _, f := range list {
+		byCheck[f.What] = append(byCheck[f.What], f)
+		if f.Level != "ok" && level[f.What] != "bad" { // a note must not hide a failure
 			level[f.What] = f.Level
 		}
 	}
 	fmt.Fprintf(out, "%-5s %-22s %s\n", "", "CHECK", "TIMES")
-	for _, what := range slices.Sorted(maps.Keys(tried)) {
-		fmt.Fprintf(out, "%-5s %-22s %d\n", cmp.Or(level[what], "ok"), what, tried[what])
-		for _, text := range wrong[what] {
+	for _, what := range slices.Sorted(maps.Keys(byCheck)) {
+		fmt.Fprintf(out, "%-5s %-22s %d\n", cmp.Or(level[what], "ok"), what, len(byCheck[what]))
+		for _, text := range doctor.Summarize(byCheck[what]) {
 			if _, err := fmt.Fprintf(out, "      - %s\n", text); err != nil {
 				return err
 			}

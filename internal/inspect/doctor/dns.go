@@ -22,11 +22,13 @@ type Description struct {
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
 	MTU     map[string]int `json:"mtu"`     // see status.Status.RouteMTU
+
+	Settings []status.CommonSetting `json:"settings"`
 }
 
 // Describe returns the description of this host.
 func Describe(s *status.Status) Description {
-	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU}
+	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU, Settings: s.Settings.Common}
 	for _, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)
 	}

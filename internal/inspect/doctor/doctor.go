@@ -23,7 +23,7 @@ import (
 
 // A Finding is the result of a check on a host, or between two hosts.
 type Finding struct {
-	Host  string `json:"host"` // the one that checked
+	Host  string `json:"host"` // the one that checked; empty for a comparison of all hosts
 	Peer  string `json:"peer,omitempty"`
 	What  string `json:"what"`
 	Level string `json:"level"`          // ok, note (it works, but could be better), or bad
@@ -107,22 +107,33 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 	return f.list
 }
 
-// examineHealth adds what /healthz says. Broken paths alone are left to examinePaths.
+// examineHealth adds what /healthz says. Broken paths are left to examinePaths.
 func (h *Host) examineHealth(f *findings, hasOutsiders bool) {
 	health, err := h.CheckHealth()
-	// Outsiders show that the port is open. They and lost peers have findings that say what to do.
-	knowsWhyAlone := hasOutsiders || len(h.PresumedUnreachable) > 0 || len(h.PresumedDead) > 0
-	fault := ""
-	switch {
-	case err != nil:
-		fault = err.Error()
-	case len(health.unhealthy) > 0 || len(h.SyncFailed) > 0:
-		fault = strings.Join(health.problems(), "; ")
-	case health.isAlone && !knowsWhyAlone:
-		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+h.hintForNoPeers())
+	if err != nil {
+		f.add("health", "", "bad", err.Error())
+		return
 	}
-	f.add("health", "", "bad", fault)
+	f.add("health", "", "bad", strings.Join(health.unhealthy, "; "))
+	for _, id := range h.SyncFailed {
+		f.add("health", id, "bad", fmt.Sprintf("%s cannot call %s: %s", h.ID, id, h.explainSyncFailure(id)))
+	}
+
+	// Outsiders show that the port is open. They and lost peers have findings that say what to do.
+	hasLostPeers := len(h.PresumedUnreachable) > 0 || len(h.PresumedDead) > 0
+	if hasOutsiders || hasLostPeers || len(h.SyncFailed) > 0 || h.Joining {
+		return
+	}
+	if health.isAlone {
+		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+h.hintForNoPeers())
+	} else if unheard := h.listUnheard(); len(unheard) > 0 && h.Refusal == "" {
+		f.add("other hosts", "", "note", fmt.Sprintf("peers lists %s, but no host with such an address has joined: if one should, run \"carom doctor\" there, "+
+			"since it may be behind a firewall or NAT; and %s", joinAddrs(unheard, ", "), sameTransportHint))
+	}
 }
+
+// sameTransportHint names the settings that the doctor cannot compare, since hosts that differ in them never meet.
+const sameTransportHint = "give all hosts the same transport and report_port"
 
 // broadcastHint is the advice for hosts that rely on broadcasts, and whose reports do not arrive.
 const broadcastHint = "list all hosts in peers, since broadcasts do not leave a network, and most clouds do not carry them"
@@ -144,7 +155,10 @@ func (h *Host) firewallHint() string {
 
 // hintForNoPeers says why a host may receive no reports. The others probably have a configuration like its own.
 func (h *Host) hintForNoPeers() string {
-	open := h.firewallHint()
+	if nat := h.describeNAT(netip.Addr{}); nat != "" {
+		return nat
+	}
+	open := h.firewallHint() + "; " + sameTransportHint
 	if usesBroadcast(h.Status) {
 		return open + "; or " + broadcastHint
 	}
@@ -259,6 +273,9 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 	}
 	if broken != "" && h.Refusal != "" {
 		return // the peer may not know this host
+	}
+	if broken != "" && h.hasOtherPorts(theirs) {
+		return
 	}
 	if broken != "" {
 		f.add("paths", id, "bad", broken)

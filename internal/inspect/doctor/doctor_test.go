@@ -144,3 +144,17 @@ func TestRouterThatFellBehindIsNoted(t *testing.T) {
 		require.Equal(t, isNoted, slices.ContainsFunc(f.list, func(f Finding) bool { return f.What == "keeping up" }), at)
 	}
 }
+
+func TestSummarize(t *testing.T) {
+	require.Equal(t, []string{
+		"a, b: a note",
+		"b has a narrow path from a: 1400; likewise from a to c, b to a",
+		"c has a narrow path from b: 1300",
+	}, Summarize([]Finding{
+		{Host: "a", Text: "a note"}, {Host: "b", Text: "a note"}, {Host: "c", Level: "ok"},
+		{Host: "a", Peer: "b", Text: "b has a narrow path from a: 1400"},
+		{Host: "b", Peer: "a", Text: "a has a narrow path from b: 1400"},
+		{Host: "a", Peer: "c", Text: "c has a narrow path from a: 1400"},
+		{Host: "b", Peer: "c", Text: "c has a narrow path from b: 1300"},
+	}))
+}

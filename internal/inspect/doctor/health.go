@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
-	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -22,15 +21,13 @@ type Health struct {
 	blocked   []string // see describeBlockedPeers
 }
 
-func (h Health) problems() []string { return slices.Concat(h.unhealthy, h.blocked) }
-
 // String returns a word for the state, and a line for each problem.
 func (h Health) String() string {
 	state := h.state.String()
 	if h.isAlone {
 		state = "alone"
 	}
-	return strings.Join(append([]string{state}, h.problems()...), "\n")
+	return strings.Join(slices.Concat([]string{state}, h.unhealthy, h.blocked), "\n")
 }
 
 // CheckHealth returns the router's state, or an error if the router does not do its work.
@@ -53,7 +50,7 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 	if why := h.Refusal; others == 0 && why != "" {
 		return health, fmt.Errorf("this host cannot join the others: %s", why)
 	}
-	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: describeBlockedPeers(h.Status)}
+	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: h.describeBlockedPeers()}
 	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
 		if !h.Services[name].Healthy && h.Weight(name) > 0 {
 			health.unhealthy = append(health.unhealthy, fmt.Sprintf("service %s: its server is unhealthy", name))
@@ -63,31 +60,40 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 }
 
 // describeBlockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
-func describeBlockedPeers(s *status.Status) (lines []string) {
-	for _, id := range s.SyncFailed {
-		lines = append(lines, fmt.Sprintf("peer %s: %s", id, explainSyncFailure(id, s)))
+func (h *Host) describeBlockedPeers() (lines []string) {
+	for _, id := range h.SyncFailed {
+		lines = append(lines, fmt.Sprintf("peer %s: %s", id, h.explainSyncFailure(id)))
 	}
-	for _, m := range s.Members {
+	for _, m := range h.Members {
 		if m.State != reports.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p probe.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
-			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
+		if i := slices.IndexFunc(h.Paths[m.ID], func(p probe.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
+			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, h.Paths[m.ID][i].Why))
 		}
 	}
 	return lines
 }
 
 // explainSyncFailure says why a host that reports may not respond: it responds only to those whose reports it gets.
-func explainSyncFailure(id string, s *status.Status) string {
-	addr, isUnlisted := s.Unlisted[id]
-	if !isUnlisted {
+func (h *Host) explainSyncFailure(id string) string {
+	node, isUnverified := h.Unverified[id]
+	if !isUnverified {
 		return noChannel
 	}
-	if usesBroadcast(s) {
+	nat := h.describeNAT(node.Addr())
+	isListed := h.Settings.Gossip || slices.Contains(h.Targets, node.Addr())
+	switch {
+	case node.Port() != h.Settings.TunnelPort:
+		return fmt.Sprintf("its tunnel_port is %d, and this host's is %d: give all hosts the same", node.Port(), h.Settings.TunnelPort)
+	case nat != "":
+		return nat
+	case isListed:
+		return noChannel + `; or run "carom doctor" there, since it may miss this host's reports, or be behind NAT`
+	case usesBroadcast(h.Status):
 		return noChannel + "; or it misses this host's reports: " + broadcastHint
 	}
-	return fmt.Sprintf("it reports, but gets no reports from this host: add %v to peers here", addr)
+	return fmt.Sprintf("it reports, but gets no reports from this host: add %v to peers here", node.Addr())
 }
 
 // maxProbeDelay is how long the first probes of a peer may take.

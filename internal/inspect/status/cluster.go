@@ -19,6 +19,7 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 		p := out.Peer(m.ID)
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})
+	s.Unverified = maps.Clone(out.Unverified)
 	s.SyncFailed = slices.Collect(maps.Keys(out.Unverified))
 	for i := range out.Peers {
 		p := &out.Peers[i]

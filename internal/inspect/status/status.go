@@ -61,9 +61,10 @@ type Status struct {
 	// SyncFailed lists the hosts that send reports but do not respond on the control channel. A firewall may be
 	// blocking their TCP port.
 	SyncFailed []string
-	// Unlisted has the node addresses of those in SyncFailed that are not among the Targets, by ID. A host does
-	// not respond to another from which it gets no reports.
-	Unlisted map[string]netip.Addr
+	// Unverified has the node addresses of those in SyncFailed that have never responded, by ID.
+	Unverified map[string]netip.AddrPort
+	// Unheard are the addresses in node.Config.Peers that no known host has, broadcast addresses included.
+	Unheard []netip.Addr
 	// Unreachable lists the hosts that neither report nor respond to pings. Dead lists those that have been
 	// silent for so long that their connections are reset.
 	Unreachable, Dead []string
@@ -103,6 +104,17 @@ type Settings struct {
 	ForwardingMode         dpr.ForwardingMode
 	// Gossip and MovesAddrs say that there is a Transport, and a MoveAddr.
 	Gossip, MovesAddrs, NoTakeover bool
+	// Common are the settings that all hosts should have alike.
+	Common []CommonSetting
+}
+
+// A CommonSetting is one that all hosts should have alike, in the words of carom.yaml.
+type CommonSetting struct {
+	Service string `json:"service,omitempty"` // empty for a setting of the whole host
+	Key     string `json:"key"`
+	Value   string `json:"value"`
+	// Required says that a difference is a fault. Otherwise it may be meant.
+	Required bool `json:"required,omitempty"`
 }
 
 // A Drain says what a host has stopped doing for new connections.
