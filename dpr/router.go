@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/offheap"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
@@ -255,7 +256,10 @@ func outputOf(p *Packet) output {
 
 // readLoop reads from one device until it fails.
 func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
-	pkts := NewPackets(maxBatch, MaxPacket)
+	// Most batches and packets are short, so most of these megabytes are never touched.
+	slab, release := offheap.Bytes(maxBatch * (Headroom + MaxPacket))
+	defer release()
+	pkts := packetsIn(slab, MaxPacket)
 	sorted := make([]Packet, 0, maxBatch)
 	// With a shared queue, another loop could send a later fragment before this one has sent the first. A peer with BPF
 	// would drop it.

@@ -21,7 +21,7 @@ type batchSocket struct {
 	raw syscall.RawConn
 
 	inBatch *mmsg.Batch
-	inBufs  [receiveBatch][]byte
+	inBufs  [][]byte // one is added whenever a call has filled them all
 	in      [receiveBatch]message
 
 	outBatch *mmsg.Batch
@@ -40,11 +40,14 @@ func newSocket(conn Conn, gro bool) socket {
 	}
 	s := &batchSocket{plainSocket: &plainSocket{conn: conn}, raw: raw, inBatch: mmsg.NewBatch(receiveBatch), outBatch: mmsg.NewBatch(sendBatch)}
 	s.try = s.sendNow
-	for i := range s.inBufs {
-		s.inBufs[i] = make([]byte, dpr.MaxPacket)
-		s.inBatch.Add(nil, s.inBufs[i])
-	}
+	s.addBuffer()
 	return s
+}
+
+func (s *batchSocket) addBuffer() {
+	b := make([]byte, dpr.MaxPacket)
+	s.inBufs = append(s.inBufs, b)
+	s.inBatch.Add(nil, b)
 }
 
 // setOptions ignores errors: some options are for the other family, and the tunnel works without the rest.
@@ -77,6 +80,9 @@ func (s *batchSocket) receive() ([]message, error) {
 			b: s.inBufs[i][:m.Len()], size: m.Control(unix.SOL_UDP, unix.UDP_GRO), addr: netip.AddrPortFrom(m.Addr(), 0),
 			tos: uint8(m.Control(unix.SOL_IP, unix.IP_TOS) | m.Control(unix.SOL_IPV6, unix.IPV6_TCLASS)),
 		}
+	}
+	if n == len(s.inBufs) && n < receiveBatch {
+		s.addBuffer()
 	}
 	return s.in[:n], err
 }

@@ -12,20 +12,20 @@ import (
 
 // An inbox queues the input of the loop. Several goroutines may call its methods at once.
 type inbox struct {
-	// Anybody may replay reports, so unverified ones have a queue of their own.
-	events, unverified chan cluster.Event
+	// Anybody may replay reports, so unverified ones have a queue of their own. Pointers keep empty queues small.
+	events, unverified chan *cluster.Event
 	wake               chan struct{} // signalled with each item
 	isBusy             atomic.Bool   // the machine verifies as many reports as it can
 }
 
 func newInbox() *inbox {
-	return &inbox{events: make(chan cluster.Event, maxPeers), unverified: make(chan cluster.Event, cluster.MaxVerifications), wake: make(chan struct{}, 1)}
+	return &inbox{events: make(chan *cluster.Event, maxPeers), unverified: make(chan *cluster.Event, cluster.MaxVerifications), wake: make(chan struct{}, 1)}
 }
 
 // post queues an event, and fails only if ctx is done first.
 func (b *inbox) post(ctx context.Context, e cluster.Event) error {
 	select {
-	case b.events <- e:
+	case b.events <- &e:
 		cadence.Signal(b.wake)
 		return nil
 	case <-ctx.Done():
@@ -43,7 +43,7 @@ func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
 		return false
 	}
 	select {
-	case b.unverified <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
+	case b.unverified <- &cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
 		cadence.Signal(b.wake)
 		return true
 	default:
@@ -53,9 +53,9 @@ func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
 
 // take returns the events that are waiting. Only the loop calls it.
 func (b *inbox) take() (events []cluster.Event) {
-	for _, queue := range []chan cluster.Event{b.events, b.unverified} {
+	for _, queue := range []chan *cluster.Event{b.events, b.unverified} {
 		for range len(queue) {
-			events = append(events, <-queue)
+			events = append(events, *<-queue)
 		}
 	}
 	return events

@@ -8,9 +8,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// hugePage is the size of a huge page, in bytes, on common machines. Smaller tables do not
-// ask for them.
+// hugePage is the size of a huge page, in bytes, on common machines.
 const hugePage = 2 << 20
+
+// largeSlab is the size, in bytes, above which a slab has huge pages. A few flows already touch two of them in each
+// shard, which would be all of a smaller slab.
+const largeSlab = 16 * hugePage
 
 // A slab is the memory of all shards: an anonymous mapping, whose pages the kernel
 // provides, filled with zeros, when they are first used.
@@ -32,9 +35,11 @@ func newSlab(entries, buckets int, sparse bool) (slab, error) {
 	if err != nil {
 		return slab{}, err
 	}
-	if size > 2*hugePage && !sparse {
-		_ = unix.Madvise(m, unix.MADV_HUGEPAGE) // optional: without huge pages the table is only slower
+	advice := unix.MADV_NOHUGEPAGE // Some systems use huge pages unasked.
+	if size > largeSlab && !sparse {
+		advice = unix.MADV_HUGEPAGE
 	}
+	_ = unix.Madvise(m, advice) // It fails if the kernel has no huge pages.
 	start := m[-uintptr(unsafe.Pointer(&m[0]))%hugePage:]
 	return slab{
 		buckets: unsafe.Slice((*bucket)(unsafe.Pointer(&start[0])), buckets),

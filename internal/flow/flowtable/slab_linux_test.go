@@ -27,7 +27,7 @@ func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
 		require.NoError(t, err)
 		return bytes.Count(maps, []byte(" hg"))
 	}
-	for want, entries := range []int{1, hugePage / entrySize} {
+	for want, entries := range []int{1 << 17, 1 << 20} {
 		before := advised()
 		s, err := newSlab(entries, 1, false)
 		require.NoError(t, err)

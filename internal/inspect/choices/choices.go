@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"unique"
 
 	"github.com/carom-dpr/carom/lb"
 )
@@ -44,21 +45,30 @@ type slot struct {
 	chosenPrice time.Duration       // the price of the chosen host
 }
 
-// A snapshotSummary has what all choices from one snapshot have in common.
+// A snapshotSummary has what all choices from one snapshot have in common. On a quiet host each choice has a snapshot
+// of its own. So a summary is small, and refers to no part of its snapshot.
 type snapshotSummary struct {
 	service    string
 	policy     lb.Policy
 	built      time.Time     // by the wall clock
 	clock      time.Duration // the time by the clock of Pick at built
 	isComplete bool          // the candidates are all hosts
-	hosts      []lb.Host     // the candidates as reported, without live counts
-	index      []int32       // their indexes in the snapshot
+	index      []int32       // the candidates' indexes in the snapshot
 
-	excluded map[string]string // see lb.Snapshot
+	states unique.Handle[[maxCandidates]hostState] // of the candidates; summaries with equal states share them
+	ages   [maxCandidates]time.Duration            // of the candidates' reports
+}
+
+// A hostState has the facts about a candidate that rarely change.
+type hostState struct {
+	id       string
+	excluded string // why the host is not eligible, in words
+	weight   uint16
+	flags    lb.Flags
 }
 
 func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
-	x := &snapshotSummary{service: service, policy: policy, built: time.Now(), clock: s.Taken, isComplete: len(s.Hosts) <= maxCandidates, excluded: s.Excluded}
+	x := &snapshotSummary{service: service, policy: policy, built: time.Now(), clock: s.Taken, isComplete: len(s.Hosts) <= maxCandidates}
 	for i := range s.Hosts {
 		x.index = append(x.index, int32(i))
 	}
@@ -66,12 +76,24 @@ func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapsh
 		slices.SortStableFunc(x.index, func(a, b int32) int { return rankCandidate(s, a) - rankCandidate(s, b) })
 		x.index = slices.Clone(x.index[:maxCandidates])
 	}
-	for _, i := range x.index {
-		h := s.Hosts[i]
-		h.Live, h.Waiting, h.Notice = lb.Gauge{}, lb.Gauge{}, nil
-		x.hosts = append(x.hosts, h)
+	var states [maxCandidates]hostState
+	for k, i := range x.index {
+		h := &s.Hosts[i]
+		states[k] = hostState{id: h.ID, excluded: s.Excluded[h.ID], weight: h.Weight, flags: h.Flags}
+		x.ages[k] = h.Age
 	}
+	x.states = unique.Make(states)
 	return x
+}
+
+// hosts returns what is remembered of the candidates, in a new slice.
+func (x *snapshotSummary) hosts() []lb.Host {
+	hosts := make([]lb.Host, len(x.index))
+	for k := range hosts {
+		state := x.states.Value()[k]
+		hosts[k] = lb.Host{ID: state.id, Weight: state.weight, Flags: state.flags, Age: x.ages[k]}
+	}
+	return hosts
 }
 
 // rankCandidate sorts this host first, then those that send it load notices, then the rest, each by connections. Ineligible hosts come last.

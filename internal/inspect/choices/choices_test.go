@@ -2,6 +2,7 @@ package choices
 
 import (
 	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -47,6 +48,26 @@ func TestChoicesAreRemembered(t *testing.T) {
 	require.Equal(t, "PowerOfD", why.Policy)
 	require.Equal(t, Candidate{ID: "h02", Connections: 10, Weight: 100, State: "up", Age: 1, Eligible: true, Compared: true}, rounded(why.Candidates[1]))
 	require.Equal(t, Candidate{ID: "h03", Connections: 3, Weight: 100, State: "draining", Age: 1}, rounded(why.Candidates[2]))
+}
+
+// A host with few clients has a new snapshot for each choice.
+func TestLogKeepsNoSnapshots(t *testing.T) {
+	heap := func() int {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int(m.HeapAlloc)
+	}
+	before := heap()
+	made := new(Log)
+	for conn := range uint64(Max) {
+		s := snapshotOf(int32(conn), 1, 2, 3, 4, 5, 6, 7)
+		s.Hosts[1].Age = time.Duration(conn)
+		s.Hosts[1].Objects = make([]uint64, 100)
+		recordingInto(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: conn}, 0)
+	}
+	require.Less(t, (heap()-before)/Max, 500, "bytes for each choice")
+	require.Len(t, made.Index().byHash, Max)
 }
 
 func rounded(c Candidate) Candidate {

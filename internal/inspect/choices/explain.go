@@ -47,10 +47,9 @@ func (c *Record) Explain(self string) *Why {
 	x := c.summary
 	view := &Why{Known: true, Policy: policyName(x.policy)}
 	compared := c.findCompared()
-	for i := range x.hosts {
-		h := &x.hosts[i]
+	for i, h := range x.hosts() {
 		view.Candidates = append(view.Candidates, Candidate{
-			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.excluded[h.ID],
+			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.states.Value()[i].excluded,
 			Age: (h.Age + c.At.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
 			MeanWait: h.MeanWait.Seconds(), Price: h.Price.Seconds(),
 		})
@@ -137,7 +136,7 @@ func ineligibleReason(v *Candidate) string {
 // by connections and the flow's hash, and have no memory.
 func (c *Record) findCompared() (list [maxCandidates]bool) {
 	x := c.summary
-	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
+	own := slices.IndexFunc(x.hosts(), func(h lb.Host) bool { return h.IsLocal() })
 	switch x.policy.(type) {
 	case policies.PowerOfD, policies.LeastConnections:
 	default:
@@ -152,11 +151,11 @@ func (c *Record) findCompared() (list [maxCandidates]bool) {
 		return list
 	}
 	list[own] = true
-	for i := range x.hosts {
-		if i == own || !x.hosts[i].Eligible() {
+	for i, h := range x.hosts() {
+		if i == own || !h.Eligible() {
 			continue
 		}
-		hosts := slices.Clone(x.hosts)
+		hosts := x.hosts()
 		for j := range hosts {
 			hosts[j].Conns = math.MaxInt32
 		}

@@ -77,7 +77,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/util/cadence", "./internal/packet/checksum", "./internal/flow/flowstate", "./internal/flow/flowtable", "./internal/util/panics", "./internal/packet/header", "./internal/util/setting", "./internal/util/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/flow/choice", "./internal/flow/evidence", "./internal/flow/flowcount"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/util/cadence", "./internal/packet/checksum", "./internal/flow/flowstate", "./internal/flow/flowtable", "./internal/util/offheap", "./internal/util/panics", "./internal/packet/header", "./internal/util/setting", "./internal/util/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/flow/choice", "./internal/flow/evidence", "./internal/flow/flowcount"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/load/reports", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
