@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -210,11 +212,21 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 // or ends. f runs on the packet path, and must neither block nor call the engine. Nil withdraws it.
 func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
-// UnevictableFlows (not promised) returns the number of flows in the table that cannot be evicted.
-func (e control) UnevictableFlows() int {
-	sum := e.table.Len()
+// Usage (not promised) returns how full the engine's tables are, in a new map. Flows that may be evicted do not count.
+func (e control) Usage() map[flowcount.Table]flowcount.Usage {
+	lasting := e.table.Len()
 	for _, class := range e.evictionOrder() {
-		sum -= e.table.Count(class)
+		lasting -= e.table.Count(class)
 	}
-	return max(sum, 0)
+	usage := map[flowcount.Table]flowcount.Usage{
+		flowcount.Flows:    {Used: max(lasting, 0), Limit: e.table.Cap()},
+		flowcount.UDPFlows: {Used: e.table.Count(flowtable.Class(flowstate.UDPFlow)), Limit: e.table.Cap() / 2},
+	}
+	if t := e.templates.table.Load(); t != nil {
+		usage[flowcount.BoundClients] = flowcount.Usage{Used: t.Len(), Limit: t.Cap()}
+	}
+	if t := e.quicIDs.Load(); t != nil {
+		usage[flowcount.QUICIDs] = flowcount.Usage{Used: t.Len(), Limit: t.Cap()}
+	}
+	return usage
 }

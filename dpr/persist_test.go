@@ -197,7 +197,8 @@ func TestFloodEvictsNoClient(t *testing.T) {
 			late.dial()
 			late = late.next()
 		}
-		require.Len(t, slices.Collect(v.Templates(v.now)), 64)
+		require.Len(t, slices.Collect(v.Templates(v.now)), 512)
+		require.Equal(t, flowcount.Usage{Used: 512, Limit: 512}, v.Usage()[flowcount.BoundClients])
 		for range 300 { // the flood's flows end, and its templates stay
 			v.advance(time.Second / 4)
 		}
@@ -322,7 +323,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 	if raceDetector {
 		t.Skip("sync.Pool allocates at random under the race detector")
 	}
-	b := newFixture(t, dpr.Config{MaxFlows: 256})
+	b := newFixture(t, dpr.Config{MaxFlows: 32})
 	b.setCandidates(nil)
 	data, pkts, n := tcp(syn, 1, 0), dpr.NewPackets(2, 2048), byte(0)
 	require.Zero(t, testing.AllocsPerRun(100, func() { // a new client with two flows, until the table is full

@@ -108,7 +108,7 @@ func (c *balancer) takeError(service string) error {
 // createTables makes the tables that some constraints need. The caller holds the engine's lock.
 func (e *Engine) createTables(service string, c *choice.Constraints) (err error) {
 	if c.Persistence > 0 || c.QUIC {
-		err = createOnce(&e.templates.table, e.cfg.MaxFlows/flowsPerTemplate)
+		err = createOnce(&e.templates.table, e.cfg.MaxFlows)
 	}
 	if c.QUIC && err == nil {
 		err = createOnce(&e.quicIDs, e.cfg.MaxFlows)

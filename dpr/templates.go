@@ -21,15 +21,17 @@ type templateTable struct {
 	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
 }
 
-// flowsPerTemplate is Config.MaxFlows divided by the size of the table.
-const flowsPerTemplate = 4
+// recordsPerFlow is how many templates, and how many QUIC IDs, have room for each of Config.MaxFlows. Both outlast their
+// flows, and unused room costs next to nothing.
+const recordsPerFlow = 2
 
-// createOnce makes a table, unless it exists. The caller holds the engine's lock.
-func createOnce(t *atomic.Pointer[flowtable.Table], size int) error {
+// createOnce makes the table of templates or of QUIC IDs, unless it exists. The caller holds the engine's lock.
+func createOnce(t *atomic.Pointer[flowtable.Table], maxFlows int) error {
 	if t.Load() != nil {
 		return nil
 	}
-	table, err := flowtable.New(flowtable.Config{MaxFlows: max(size, 1)})
+	size := min(maxFlows, flowtable.MaxFlows/recordsPerFlow) * recordsPerFlow
+	table, err := flowtable.New(flowtable.Config{MaxFlows: size, Sparse: true})
 	t.Store(table)
 	return err
 }

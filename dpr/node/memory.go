@@ -3,10 +3,14 @@ package node
 import (
 	"fmt"
 	"io/fs"
+	"log/slog"
+	"maps"
 	"os"
 	"sync"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 )
 
 // defaultMaxFlows is found only once, since Reconfigure cannot change Config.MaxFlows.
@@ -29,4 +33,30 @@ func fitFlows(root fs.FS) int {
 		}
 	}
 	return flows
+}
+
+// tableUsage returns how full the tables of the engine and of the datapath are.
+func (n *router) tableUsage(stats *datapath.Stats) map[flowcount.Table]flowcount.Usage {
+	usage := n.engine.Control().Usage()
+	maps.Copy(usage, stats.Tables)
+	return usage
+}
+
+// fillingTables are the tables of which the log has warned, and which have not been half empty since.
+type fillingTables map[flowcount.Table]bool
+
+// update warns of each table whose usage has become high.
+func (f *fillingTables) update(usage map[flowcount.Table]flowcount.Usage, log *slog.Logger) {
+	was := *f
+	now := fillingTables{}
+	for table, u := range usage {
+		switch {
+		case was[table]:
+			now[table] = u.Share() > 0.5
+		case u.IsHigh():
+			now[table] = true
+			log.Warn(u.Advice(table), "event", "table-filling")
+		}
+	}
+	*f = now
 }

@@ -57,6 +57,8 @@ type router struct {
 	blocked         bool // no packets reach the router
 	bridged         bool // a frontend is on a bridge, so clients on its network may be this host's guests
 	ended           bool // Run is shutting down
+
+	fillingTables fillingTables
 }
 
 // components are what a router consists of. They are set once, and each guards its own state.
@@ -351,6 +353,7 @@ func (n *router) refreshOwnReport() {
 	n.tableFull = stats.Full || mayStillBeFull
 	n.blocked = stats.Blocked != "" // The datapath logs this itself.
 
+	n.fillingTables.update(n.tableUsage(&stats), n.cfg.Logger)
 	switch {
 	case n.tableFull && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")

@@ -177,6 +177,8 @@ type Stats struct {
 	// for a service, but BPF could not find its flow, or its frame was for all hosts. In user space, "refused-by-kernel":
 	// it could not be delivered; and reasons that begin with "send-": it could not be sent.
 	Dropped map[string]uint64
+	// Tables says how full the tables are that the datapath has besides the engine's.
+	Tables map[flowcount.Table]flowcount.Usage
 	// Full says that this host serves so many flows that peers redirect no more to it.
 	Full bool
 	// Missing names the interfaces that have disappeared since it was opened. Nothing is captured on

@@ -38,6 +38,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the router does not keep up or gets no packets, and redirects nothing"
+      - alert: CaromTableFilling
+        expr: carom_table_usage_ratio >= 0.75
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the table {{ $labels.table }} is nearly full: raise max_flows"
       - alert: CaromTableFull
         expr: increase(carom_flow_table_full_total[5m]) > 0 or increase(carom_capture_packets_total{outcome="table-full"}[5m]) > 0
         labels: {severity: warning}

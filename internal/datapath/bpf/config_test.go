@@ -36,7 +36,7 @@ func TestConfigErrors(t *testing.T) {
 		}
 		require.NoError(t, err)
 		require.Equal(t, cmp.Or(cfg.SYNRate, 20_000), got.SYNRate)
-		require.Equal(t, cmp.Or(cfg.MaxFlows, 1_048_576), got.MaxFlows)
+		require.Equal(t, cmp.Or(cfg.MaxFlows, 131_072), got.MaxFlows)
 		require.NotNil(t, got.Log)
 	}
 }

@@ -76,6 +76,8 @@ func (t *flowTable) rawMapCall(command uintptr, key *datapathFlowKey, f *datapat
 
 var errUDPShare = errors.New("bpf: UDP flows fill their half of the map")
 
+func (t *flowTable) maxUDP() int { return max(int(t.entries.MaxEntries())/2, 1) }
+
 // add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
 // anybody can forge them.
 func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
@@ -88,7 +90,7 @@ func (t *flowTable) restore(key *datapathFlowKey, f *datapathFlow) error {
 }
 
 func (t *flowTable) addWith(key *datapathFlowKey, update func() error) error {
-	if key.Protocol == protocolUDP && int(t.udp.Load()) >= max(int(t.entries.MaxEntries())/2, 1) {
+	if key.Protocol == protocolUDP && int(t.udp.Load()) >= t.maxUDP() {
 		return errUDPShare
 	}
 	t.adjustFilter(key, 1)

@@ -187,7 +187,7 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 }
 
 // If a smaller table has no room for all entries, those go that no flow needs. If that is not enough,
-// the router does not start, and the connections go on.
+// the table keeps its size.
 func TestConversionToASmallerTable(t *testing.T) {
 	const translated, direct = 12, 200
 	r := newRig(t)
@@ -205,8 +205,11 @@ func TestConversionToASmallerTable(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, list, translated)
 
-	require.NoError(t, r.Close())
+	require.NotContains(t, r.log.String(), "raise max_flows")
+
 	r.config.MaxFlows--
-	_, err = open(r.host, r.config)
-	require.ErrorContains(t, err, "MaxFlows 11: the last router has 12 connections")
+	list, err = r.start().ServedFlows(peerAddrs(l2Peer), nil)
+	require.NoError(t, err)
+	require.Len(t, list, translated)
+	require.Contains(t, r.log.String(), "raise max_flows")
 }

@@ -57,6 +57,18 @@ func (dp *Datapath) updateFull() bool {
 	return dp.full
 }
 
+// tableUsage returns how full the map of flows and the NAT table are.
+func (dp *Datapath) tableUsage() map[flowcount.Table]flowcount.Usage {
+	flows, nat := dp.progs.flows, dp.progs.nat
+	size := dp.cfg.MaxFlows
+	return map[flowcount.Table]flowcount.Usage{
+		flowcount.Offloaded:    {Used: flows.size(), Limit: size},
+		flowcount.OffloadedUDP: {Used: int(flows.udp.Load()), Limit: flows.maxUDP()},
+		flowcount.Served:       {Used: int(nat.size()), Limit: size},
+		flowcount.ServedUDP:    {Used: int(atomic.LoadInt32(&nat.summary.AssuredUdp)), Limit: int(natLimitsFor(size).assuredUDP)},
+	}
+}
+
 // SocketStates sets states[i] to the state on this host of the TCP connection flows[i].
 func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	return dp.withNATTable("SocketStates", func(t *natTable) error {

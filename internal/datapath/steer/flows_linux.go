@@ -161,24 +161,25 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 
 // Answered returns the inner tuples of the UDP flows that this host's servers have lately answered, whether or not a
 // router was running. Nothing else in the kernel tells such a flow from a new one. It may be called before Apply.
+// Sessions come after all other flows.
 func (d *Device) Answered() (flows []dpr.FlowKey, _ error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.released {
 		return nil, os.ErrClosed
 	}
-	for _, f := range families {
-		state, err := f.inspectTable(d.nft)
-		if state == stamped {
-			for _, set := range listServed.sets() {
+	for _, set := range listServed.sets() {
+		for _, f := range families {
+			state, err := f.inspectTable(d.nft)
+			if state == stamped {
 				err = errors.Join(err, f.listElements(d.nft, set, func(key, _ []byte) {
 					t := f.parseTuple(key)
 					flows = append(flows, dpr.FlowKey{Client: t.Src, Frontend: t.Dst})
 				}))
 			}
-		}
-		if err != nil {
-			return flows, fmt.Errorf("answered flows in table %s %s: %w", f.name, tableName, err)
+			if err != nil {
+				return flows, fmt.Errorf("answered flows in table %s %s: %w", f.name, tableName, err)
+			}
 		}
 	}
 	return flows, nil

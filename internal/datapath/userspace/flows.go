@@ -1,6 +1,7 @@
 package userspace
 
 import (
+	"cmp"
 	"net/netip"
 	"sync/atomic"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
@@ -57,6 +59,15 @@ func (d *Flows) Load() error {
 	return err
 }
 
+// NewEngine implements datapath.Datapath. If the loaded flows do not fit, the engine gets a larger table, with some
+// room for new flows.
+func (d *Flows) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
+	if loaded := d.journal.countPending(); loaded > cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows) {
+		cfg.MaxFlows = loaded + loaded/4
+	}
+	return d.EngineOnly.NewEngine(cfg)
+}
+
 // HasInheritedFlows implements datapath.Datapath.
 func (d *Flows) HasInheritedFlows() bool { return d.hasInherited }
 
@@ -96,6 +107,9 @@ func (d *Flows) adoptAnswered() {
 	}
 	d.wasAway.Store(false)
 	answered, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
+	// The kernel may list more flows than fit into UDP's share of the table. Sessions are at the end.
+	room := d.Engine.Control().Usage()[flowcount.UDPFlows].Limit
+	answered = answered[max(len(answered)-room, 0):]
 	now := time.Now()
 	for _, f := range answered {
 		// A pending flow is translated, or has moved to a peer since. AddFlow leaves out such flows once they are restored.

@@ -76,6 +76,9 @@ func (s *Shard) oldest(class Class, now uint32) *Entry {
 // turns out not to fit.
 func (t *Table) Len() int { return int(min(t.live.Load(), t.max)) }
 
+// Cap returns Config.MaxFlows.
+func (t *Table) Cap() int { return int(t.max) }
+
 // Count returns the number of entries of a class. It locks one shard after another.
 func (t *Table) Count(class Class) int {
 	n := 0

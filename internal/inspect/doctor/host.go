@@ -28,6 +28,11 @@ func examineHost(f *findings, s *status.Status) {
 			"to balance them, give it to all hosts without ARP, as for direct routing with IPVS (see docs/MIGRATING.md)", joinAddrs(s.Floating, ", ")))
 	}
 	examineBackups(f, s)
+	for _, table := range slices.Sorted(maps.Keys(s.Tables)) {
+		if usage := s.Tables[table]; usage.IsHigh() {
+			f.add("tables", "", "bad", usage.Advice(table))
+		}
+	}
 	if ago := time.Since(s.LastBehind); ago < time.Hour {
 		f.add("keeping up", "", "note", fmt.Sprintf("the router fell behind %v ago, so this host kept the clients that came then, and long connections "+
 			"may be uneven: unless that was a flood, give the router more processor time", ago.Round(time.Second)))

@@ -48,6 +48,7 @@ var (
 	descOpen      = NewDesc("redirected_flows", "Open flows that the peer serves for this host.", "service", "peer")
 	descFlows     = NewDesc("flows", "Entries of the engine's table, without the flows that are offloaded to the kernel.", "state")
 	descTableFull = NewDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, for example because the flow table was full.")
+	descTableUsed = NewDesc("table_usage_ratio", "The share that is in use of a table whose size follows max_flows.", "table")
 	descPeerGone  = NewDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
 
 	descRelayed      = NewDesc("connections_relayed_total", "Connections whose replies pass this host because their clients had to repeat a SYN.")
@@ -189,6 +190,9 @@ func (to Sink) collectEngine(s *status.Status) {
 	}
 	for reason, n := range s.Engine.Drops {
 		to.Count(descDropped, n, reason)
+	}
+	for table, usage := range s.Tables {
+		to.Gauge(descTableUsed, usage.Share(), string(table))
 	}
 	to.Count(descTableFull, s.Engine.TableFull)
 	to.Count(descPeerGone, s.Engine.PeerGone)

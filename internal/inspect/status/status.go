@@ -47,6 +47,8 @@ type Status struct {
 	Exclusions []checks.Exclusion
 	// Engine counts packets and flows.
 	Engine flowcount.Stats
+	// Tables says how full the tables of the engine and of the datapath are.
+	Tables map[flowcount.Table]flowcount.Usage
 	// Reports counts load reports.
 	Reports reports.Stats
 	// Notices counts load notices, and the watches that ask for them.

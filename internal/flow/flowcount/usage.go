@@ -1,0 +1,37 @@
+package flowcount
+
+import "fmt"
+
+// A Table names a table, or UDP's share of one, whose size follows max_flows. The names are labels of metrics.
+type Table string
+
+// The engine's tables.
+const (
+	Flows        Table = "flows"
+	UDPFlows     Table = "udp-flows"
+	BoundClients Table = "bound-clients"
+	QUICIDs      Table = "quic-ids"
+)
+
+// The tables that BPF adds.
+const (
+	Offloaded    Table = "offloaded-flows"
+	OffloadedUDP Table = "offloaded-udp-flows"
+	Served       Table = "served-flows"
+	ServedUDP    Table = "served-udp-flows"
+)
+
+// A Usage says how many entries a table has, and how many it may have.
+type Usage struct{ Used, Limit int }
+
+// Share returns the part of the table that is in use.
+func (u Usage) Share() float64 { return float64(u.Used) / float64(max(u.Limit, 1)) }
+
+// IsHigh reports whether the operator should make room. That is before peers avoid the host, at seven eighths. The
+// alert CaromTableFilling has the same threshold.
+func (u Usage) IsHigh() bool { return u.Share() >= 0.75 }
+
+// Advice is the sentence for the operator of a table whose usage is high.
+func (u Usage) Advice(t Table) string {
+	return fmt.Sprintf("the table %s has %d of %d entries: unless that is a flood, raise max_flows and restart the router", t, u.Used, u.Limit)
+}
