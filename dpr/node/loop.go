@@ -129,6 +129,7 @@ func (n *router) runLoop(ctx context.Context) (err error) {
 	for ctx.Err() == nil {
 		if isRoundDue {
 			cadence.Sleep(ctx, time.Until(l.mayRoundAt))
+			l.readReports()
 			l.runRound()
 		}
 		postponedTo := l.refreshPickers()
@@ -283,7 +284,6 @@ func (l *loop) checkHost(now time.Time) {
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.measureWaits()
-	l.paceReports()
 	l.moveUnreplied(now)
 	l.outdatePaths()
 }
@@ -305,17 +305,28 @@ func (l *loop) canReportsWait() bool {
 // sends more than twice as many reports in a period.
 const readsPerPeriod = 10
 
-// paceReports lets the reports of a large cluster queue up, so that they wake this process no more often than
-// those of a small one.
-func (l *loop) paceReports() {
-	var pause time.Duration
-	isLargeCluster := len(l.view.Load().cluster.Peers) > 2*readsPerPeriod
-	if isLargeCluster && l.canReportsWait() {
-		pause = min(l.cfg.Period, reports.DefaultPeriod) / readsPerPeriod
+// readReports brings the queued reports into the table, so that a round takes no peer for late whose report has
+// arrived. It also decides for how long the next ones may queue up.
+func (l *loop) readReports() {
+	if l.host.reportPause == nil {
+		return
 	}
-	if l.host.reportPause != nil {
-		l.host.reportPause.Store(int64(pause))
+	l.host.reportPause.Store(int64(l.chooseReportPause()))
+	l.host.catchUp(l.checkInterval() / readsPerPeriod)
+}
+
+// chooseReportPause returns for how long reports may queue up, so that they do not wake this process one by one.
+func (l *loop) chooseReportPause() time.Duration {
+	v := l.view.Load()
+	isIdle := !v.joining && len(v.inUse) == 0
+	isLargeCluster := len(v.cluster.Peers) > 2*readsPerPeriod
+	switch {
+	case isIdle && l.cfg.Period >= 2*cadence.Period:
+		return cadence.Period * 5 / 4 // The next tick's round ends this pause, unless the loop hangs.
+	case isLargeCluster && l.canReportsWait():
+		return min(l.cfg.Period, reports.DefaultPeriod) / readsPerPeriod
 	}
+	return 0
 }
 
 // refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns the time at

@@ -24,15 +24,23 @@ type Conn struct {
 	is6     bool
 	in, out *Batch
 	pause   func() time.Duration
+	resume  chan chan struct{} // ends a pause, and brings the next caughtUp
 	closed  chan struct{}
 	close   func() error
+
+	// Only the reader uses these.
+	caughtUp  chan struct{} // if not nil, it is closed when no datagram is left
+	floodedAt time.Time     // when a pause has last filled half of the socket's buffer
 }
+
+// floodMemory is for how long a flooded socket is read without pauses, in which its buffer would overflow.
+const floodMemory = time.Minute
 
 // NewConn takes over a socket, and closes the original, also if it fails. When no datagram is left, a read sleeps
 // for as long as pause says, and then waits for one only if none has come meanwhile.
 func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err error) {
 	defer original.Close()
-	c := &Conn{socket: NewSocket(-1), in: NewBatch(1), out: NewBatch(1), pause: pause, closed: make(chan struct{})}
+	c := &Conn{socket: NewSocket(-1), in: NewBatch(1), out: NewBatch(1), pause: pause, resume: make(chan chan struct{}), closed: make(chan struct{})}
 	c.is6 = original.LocalAddr().(*net.UDPAddr).IP.To4() == nil
 	c.close = sync.OnceValue(func() error {
 		defer close(c.closed) // last, so that a read that has paused finds the socket closed
@@ -81,14 +89,54 @@ func (c *Conn) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err er
 		default:
 			return 0, from, os.NewSyscallError("recvmmsg", err)
 		}
-		if d := c.pause(); d > 0 && !hasPaused {
-			select {
-			case <-time.After(d):
-			case <-c.closed:
-			}
+		if c.caughtUp != nil {
+			close(c.caughtUp)
+			c.caughtUp = nil
+		}
+		if d := c.pause(); d > 0 && !hasPaused && time.Since(c.floodedAt) > floodMemory {
+			c.sleep(d)
 		} else if err := c.awaitDatagram(); err != nil {
 			return 0, from, err
 		}
+	}
+}
+
+// sleep lets datagrams queue up for a time, or until CatchUp or Close.
+func (c *Conn) sleep(d time.Duration) {
+	select {
+	case <-time.After(d):
+	case c.caughtUp = <-c.resume:
+	case <-c.closed:
+	}
+	if c.isHalfFull() {
+		c.floodedAt = time.Now()
+	}
+}
+
+// isHalfFull reports whether the waiting datagrams take more than half of the socket's buffer.
+func (c *Conn) isHalfFull() bool {
+	var info [unix.SK_MEMINFO_VARS]uint32 // It stays zero if the socket is closed.
+	size := uint32(unsafe.Sizeof(info))
+	_ = c.socket.control(func(fd int) error {
+		_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
+		return nil
+	})
+	return info[unix.SK_MEMINFO_RMEM_ALLOC] > info[unix.SK_MEMINFO_RCVBUF]/2
+}
+
+// CatchUp ends the reader's pause, and waits until the reader has handled the datagrams that were queued, but no longer
+// than limit. It does nothing unless the reader pauses. Any goroutine may call it.
+func (c *Conn) CatchUp(limit time.Duration) {
+	caughtUp := make(chan struct{})
+	select {
+	case c.resume <- caughtUp:
+	default:
+		return
+	}
+	select {
+	case <-caughtUp:
+	case <-c.closed:
+	case <-time.After(limit):
 	}
 }
 

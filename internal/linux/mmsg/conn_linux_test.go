@@ -3,6 +3,7 @@ package mmsg
 import (
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -65,4 +66,40 @@ func TestWriteToAnAddressWithAZone(t *testing.T) {
 	n, _, err := c.ReadFromUDPAddrPort(make([]byte, 5))
 	require.NoError(t, err)
 	require.Equal(t, len("zone"), n)
+}
+
+func TestCatchUpEndsAPauseAndAFloodEndsAll(t *testing.T) {
+	c, self, pausing := listen(t, "udp4", time.Hour)
+	send := func() {
+		_, err := c.WriteToUDPAddrPort(make([]byte, 1000), self)
+		require.NoError(t, err)
+	}
+	var handled atomic.Int32
+	go func() {
+		for {
+			if _, _, err := c.ReadFromUDPAddrPort(make([]byte, 1)); err != nil {
+				return
+			}
+			handled.Add(1)
+		}
+	}()
+	catchUp := func() int32 {
+		require.Zero(t, handled.Load(), "the reader pauses")
+		for handled.Load() == 0 { // The pause may not quite have begun.
+			c.CatchUp(time.Hour)
+		}
+		return handled.Swap(0)
+	}
+	<-pausing
+	for range 3 {
+		send()
+	}
+	require.EqualValues(t, 3, catchUp())
+
+	for !c.isHalfFull() {
+		send()
+	}
+	catchUp()
+	send()
+	require.Eventually(t, func() bool { return handled.Load() == 1 }, time.Minute, time.Millisecond)
 }
