@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
@@ -82,8 +83,9 @@ func TestQUICConnectionsAreFollowed(t *testing.T) {
 		}, 3, unknown, "h2"},
 		"a flood of IDs": {func(b *fixture) {
 			for i := range rune(2000) {
-				b.sendQUIC(2, 1+uint16(i%8), shortHeader(string(i)))
+				b.sendQUIC(2, 1+uint16(i%64), shortHeader(string(i)))
 			}
+			require.Equal(b.t, flowcount.Usage{Used: 1024, Limit: 1024}, b.Usage()[flowcount.QUICIDs])
 		}, 3, known, "h2"},
 		"a server that has failed": {func(b *fixture) {
 			b.setCandidates(map[string]string{"h2": "unhealthy"}, withQUIC, func(c *choice.Constraints) { c.Failing = []string{"h2"} })

@@ -234,7 +234,12 @@ func TestFullTableStopsRedirects(t *testing.T) {
 	b := w.hosts["b"]
 	redirected := servedBy(t, w.client, a.at(port), "b")
 	var direct []*conn
-	for range maxFlows + 10 {
+	for range maxFlows * 3 / 4 {
+		direct = append(direct, mustDial(t, w.client, b.at(port)))
+	}
+	require.Eventually(t, func() bool { return strings.Contains(log.String(), "event=table-filling") }, time.Minute, 10*time.Millisecond)
+	require.NotContains(t, log.String(), "event=table-full", "the warning comes in time")
+	for len(direct) < maxFlows+10 {
 		direct = append(direct, mustDial(t, w.client, b.at(port)))
 	}
 	a.awaitWhy(t, "b", a.at(port), "NAT table is full")

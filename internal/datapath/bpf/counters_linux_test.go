@@ -90,9 +90,3 @@ func TestLackOfCountersIsLoggedOnce(t *testing.T) {
 		require.Equal(t, step.lines, strings.Count(logged.String(), "too many hosts and services"), "%d hosts", step.hosts)
 	}
 }
-
-func TestCounterpartsOfAllPeersFit(t *testing.T) {
-	spec, err := loadDatapath()
-	require.NoError(t, err)
-	require.GreaterOrEqual(t, spec.Maps[datapathMapCounterparts].MaxEntries, maxServices*spec.Maps[datapathMapPeerFrontends].MaxEntries)
-}

@@ -82,7 +82,7 @@ var limitSituations = []situation{
 	},
 	{
 		// h2 has more direct connections than its table has room for.
-		name: "limits-full", warns: []string{"table-full"}, hosts: 2,
+		name: "limits-full", warns: []string{"table-filling", "table-full"}, hosts: 2,
 		arrange: func(s *site) {
 			s.configureAll("max_flows", "256")
 			s.host(1).config["services"] = webRoundRobin
@@ -95,6 +95,8 @@ var limitSituations = []situation{
 			require.Zero(s.t, s.countRedirects(s.host(2), 300, s.hold))
 			if !s.control {
 				s.awaitLog("table is full")
+				s.awaitLog("table-filling")
+				s.host(1).awaitLine("doctor", "of 256 entries", "raise max_flows")
 				isCounted := func() bool { return s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`) > 0 }
 				if s.datapath == userspace { // it sees no handshake end, so for a second each connection makes room for the next
 					await(s.t, "a connection finds no room", func() (string, bool) {

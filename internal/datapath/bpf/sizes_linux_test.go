@@ -1,0 +1,116 @@
+package bpf
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+)
+
+// newFullSizeRig returns a rig whose maps have their true sizes, and stay pinned.
+func newFullSizeRig(t *testing.T) *rig {
+	r := newRig(t)
+	r.config.Pin = lab.PinDir(t)
+	r.config.keepPinned = true
+	r.config.editSpec = func(spec *ebpf.CollectionSpec) {
+		original := spec.Copy()
+		stubPrograms(spec)
+		for name, m := range spec.Maps {
+			m.MaxEntries = original.Maps[name].MaxEntries
+		}
+	}
+	return r
+}
+
+func TestServicesOnePastTheirRoom(t *testing.T) {
+	r := newFullSizeRig(t)
+	peer := testPeer(l2Peer)
+	peer.Addrs = nil
+	for i := range byte(takeoverFactor) {
+		peer.Addrs = append(peer.Addrs, netip.AddrFrom4([4]byte{10, 1, 0, 100 + i}))
+	}
+	web := func(ports uint16, takenOver ...netip.Addr) []dpr.Service {
+		return []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 1, PortEnd: ports, Addrs: append([]netip.Addr{r.host.Addr4()}, takenOver...)}}
+	}
+	const ports = minEndpoints/takeoverFactor - 1 // One endpoint is for fragments.
+	r.start(peer)
+	require.ErrorContains(t, r.setServices(web(ports+1)), "4097 pairs of an address and a port, but this router has room for 4096: restart it")
+	require.NoError(t, r.setServices(web(ports, peer.Addrs[1:]...)))
+	require.ErrorContains(t, r.setServices(web(ports, peer.Addrs...)), "restart the router")
+	require.Len(t, r.progs.services, minEndpoints, "a refused change leaves the map alone")
+
+	r.config.Services = web(ports + 1)
+	require.Len(t, r.start().progs.services, minEndpoints+1, "a restart makes room, and keeps the takeovers")
+}
+
+func TestCounterpartsOnePastTheirRoom(t *testing.T) {
+	r := newFullSizeRig(t)
+	setServices := func(n uint16) {
+		r.config.Services = nil
+		for i := range n {
+			r.config.Services = append(r.config.Services, dpr.Service{Name: fmt.Sprint(i), Proto: dpr.TCP, Port: 1 + i, Addrs: addrs(r.host)})
+		}
+	}
+	want := newPeerMaps()
+	for i := range uint32(reloadFactor*maxPeers + 1) {
+		want.counterparts[datapathCounterpartKey{Index: i}] = datapathCounterpart{}
+	}
+	setServices(1)
+	require.ErrorContains(t, r.start().progs.setPeerMaps(&want), "room for 16384 entries, and needs 16385")
+	setServices(2)
+	require.NoError(t, r.start().progs.setPeerMaps(&want))
+	setServices(1)
+	require.Len(t, r.start().progs.counterparts, len(want.counterparts), "what is pinned always fits")
+}
+
+func TestUDPFlowsOnePastTheirShare(t *testing.T) {
+	const share = 8
+	r := newFullSizeRig(t)
+	r.config.MaxFlows = 2 * share
+	r.start(testPeer(l2Peer))
+	for i := range uint16(share + 1) {
+		f := r.flow(1+i, l2Peer)
+		f.Proto = dpr.UDP
+		require.Equal(t, i < share, r.installs(f))
+	}
+	r.config.MaxFlows--
+	stats, err := r.start().Stats()
+	require.NoError(t, err)
+	require.Equal(t, flowcount.Usage{Used: share, Limit: share}, stats.Tables[flowcount.OffloadedUDP], "a smaller table would lose one")
+}
+
+func TestLRUMapsOnePastTheirLimit(t *testing.T) {
+	t.Parallel()
+	k := newRunner(t, 0)
+	s := k.addrsOf(0)
+	client := func(i int) netip.AddrPort {
+		return netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, byte(i >> 8), byte(i)}), 5000)
+	}
+
+	last := int(k.progs.objects.FirstFragments.MaxEntries())
+	fragments := func(i int) [][]byte {
+		return dprtest.Fragment(dprtest.UDP(client(i), s.game, dprtest.Options{Payload: make([]byte, 200)}), 150)
+	}
+	k.runMany(t, last+1, func(i int) []byte { return fragments(i)[0] })
+	_, ok := k.flows.Install(&dpr.FlowRecord{Service: "game", Proto: dpr.UDP, Peer: l2Peer, FlowKey: dpr.FlowKey{Client: client(last), Frontend: s.game}})
+	require.True(t, ok)
+	verdict, _ := k.run(t, k.progs.objects.Ingress, fragments(last)[1])
+	require.Equal(t, "redirect, offloaded", verdict, "the newest datagram's ports are known")
+
+	last = int(k.progs.objects.Arrivals.MaxEntries())
+	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
+	for i := range last + 1 {
+		k.run(t, k.progs.objects.Ingress, dprtest.TCP(client(i), s.own, data))
+	}
+	held := k.TakeHeldFlows(addrs(k.host))
+	require.Contains(t, held, dpr.FlowKey{Client: client(last), Frontend: s.own})
+	require.Greater(t, len(held), last/2)
+}
