@@ -103,10 +103,11 @@ func setUpDNAT(w *testbed) error {
 }
 
 func setUpHAProxy(w *testbed) error {
-	_, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
+	proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
 	maxconn 8000
 defaults
 	mode tcp
+	option splice-auto
 	timeout connect 5s
 	timeout client 1h
 	timeout server 1h
@@ -114,6 +115,7 @@ listen bench
 	bind :%d-%d
 	server s %v
 `, httpPort, bulkPort, w.server.Addr4()))
+	w.processes = []*launch.Child{proxy}
 	return err
 }
 

@@ -28,7 +28,7 @@ import (
 const (
 	rowIdle      = "a router, % of a core"
 	rowIdleAll   = "all routers, cores"
-	rowResident  = "resident memory without the maps, MB"
+	rowMemory    = "anonymous memory and BPF maps, MB"
 	rowCrowded   = "on a crowded host ÷ on others"
 	rowJoined    = "all routers reach each other after, s"
 	rowRejoined  = "a restarted router reaches all after, s"
@@ -38,7 +38,7 @@ const (
 	rowImbalance = "connections of the busiest host ÷ mean"
 )
 
-var idleRows = []string{rowIdle, rowIdleAll, rowCrowded, rowResident, rowJoined, rowRejoined, rowRestart, rowDeath, rowAfter, rowImbalance}
+var idleRows = []string{rowIdle, rowIdleAll, rowCrowded, rowMemory, rowJoined, rowRejoined, rowRestart, rowDeath, rowAfter, rowImbalance}
 
 const (
 	// dyingHosts is the size from which a host dies, too. All have noticed that and synced after deathTime.
@@ -107,11 +107,11 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 		add(rowIdleAll, cores.mean()*float64(hosts))
 		add(rowCrowded, cores[0]/uncrowded)
 	}
-	memory, err := residentMemory(pidsOf(c.Routers))
+	memory, err := footprint(pidsOf(c.Routers)...)
 	if err != nil {
 		return err
 	}
-	add(rowResident, memory/float64(hosts)/1e6)
+	add(rowMemory, memory/float64(hosts)/1e6)
 	idle := t.median(rowIdle, strconv.Itoa(hosts)) / 100
 	if err := c.measureRestart(add, idle); err != nil {
 		return err

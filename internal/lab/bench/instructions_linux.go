@@ -48,18 +48,28 @@ func runInstructions(ctx context.Context, o *options) (*report, error) {
 	}
 	r, t := newReport("instructions"), newTable("thousands of instructions", []string{rowTrip, rowConnection}, columns)
 	for _, f := range contestants { // one at a time, since idle routers would count for the others
-		w, err := newTestbed(ctx, f)
-		if err != nil {
-			return nil, err
+		starts, rounds := 1, max(o.rounds, 1)
+		if f.name == caromL2 { // Its count also differs from one start to the next.
+			starts, rounds = rounds, starts
 		}
-		if err := errors.Join(w.countInstructions(t, o.rounds), w.Close()); err != nil {
-			return nil, fmt.Errorf("%s: %w", w.name, err)
+		for range starts {
+			w, err := newTestbed(ctx, f)
+			if err != nil {
+				return nil, err
+			}
+			if err := errors.Join(w.countInstructions(t, rounds), w.Close()); err != nil {
+				return nil, fmt.Errorf("%s: %w", w.name, err)
+			}
 		}
 	}
 	r.Command, r.Tables = command, []*table{t}
+	// The count of a router's instructions depends on the state of Go's runtime, so one ratio would mislead.
+	ranges := newTable(caromL2+" ÷ "+ipvs, nil, []string{"least", "median", "most"})
 	for _, row := range t.Rows {
-		r.addEstimate(fmt.Sprintf("%s: %s ÷ %s", row, caromL2, ipvs), t.ratios(row, caromL2, ipvs))
+		ratios := t.ratios(row, caromL2, ipvs)
+		ranges.addRow(row, samples{slices.Min(ratios)}, ratios, samples{slices.Max(ratios)})
 	}
+	r.Tables = append(r.Tables, ranges)
 	return r, nil
 }
 

@@ -90,7 +90,7 @@ func (l *labRun) addTestbed(f forwarder) error {
 		return err
 	}
 	l.testbeds = append(l.testbeds, w)
-	return nil
+	return w.parkConnections(l.o.connections)
 }
 
 // selectMeasurements selects the measurements that the options name, if their programs are installed.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // TestMain lets the test executable play the roles of the lab's child processes.
@@ -63,10 +64,25 @@ func TestLabComparesWithBaseline(t *testing.T) {
 
 func TestLabMeasuresMaps(t *testing.T) {
 	lab.Require(t)
-	r, err := runLab(t.Context(), &options{only: "maps", forwarders: []string{caromL2}})
+	r, err := runLab(t.Context(), &options{only: "maps", connections: 1, forwarders: []string{caromL2}})
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
-	require.Positive(t, r.Tables[0].median(rowMapsIdle, "carom"))
+	require.Len(t, r.Tables[0].samples(rowMapsEntry, "carom"), 1)
+}
+
+func TestMemoryIsMeasured(t *testing.T) {
+	lab.Require(t)
+	skip.Without(t, "haproxy")
+	skip.Without(t, "wrk")
+	r, err := runMemory(t.Context(), &options{connections: 1})
+	require.NoError(t, err)
+	tab := r.Tables[0]
+	require.Len(t, tab.Rows, 2)
+	for _, row := range tab.Rows {
+		for _, column := range tab.Columns {
+			require.Greater(t, tab.median(row, column), 1.0, "%s, %s", row, column)
+		}
+	}
 }
 
 func TestLabStopsWhenInterrupted(t *testing.T) {

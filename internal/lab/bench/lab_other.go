@@ -20,3 +20,5 @@ func runFaults(context.Context, *options) (*report, error) { return nil, errLinu
 func runIdle(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runInstructions(context.Context, *options) (*report, error) { return nil, errLinux }
+
+func runMemory(context.Context, *options) (*report, error) { return nil, errLinux }

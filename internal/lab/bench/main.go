@@ -4,6 +4,7 @@
 //	go run ./internal/lab/bench -rewrite  translation, compared with gopacket and gVisor
 //	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
+//	go run ./internal/lab/bench -memory   what a router takes from its host, compared with HAProxy
 //	go run ./internal/lab/bench -soak     millions of connections, to find leaks
 //	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
 //	go run ./internal/lab/bench -web      web clusters under load, compared with other ways to balance it
@@ -33,7 +34,7 @@ import (
 // options are the settings from the command line.
 type options struct {
 	lab, soak, faults     bool
-	instructions          bool
+	instructions, memory  bool
 	rewrite, web          bool
 	scenarios, out, from  string
 	rounds, pairs         int
@@ -55,6 +56,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
+	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
@@ -81,10 +83,10 @@ func parseOptions() *options {
 		return nil
 	})
 	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
-	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
+	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), or that stay open during -lab (none)")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
-	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault")
+	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
@@ -134,6 +136,8 @@ func run(ctx context.Context, o *options) error {
 		measure = runIdle
 	case o.instructions:
 		measure = runInstructions
+	case o.memory:
+		measure = runMemory
 	case o.soak:
 		measure = runSoak
 	case o.faults:

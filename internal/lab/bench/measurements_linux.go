@@ -211,20 +211,15 @@ func measureLatency(w *testbed, seconds float64) ([]float64, error) {
 // idleConnections is the number of idle connections while memory is measured.
 const idleConnections = 2000
 
-// measurePerConnection returns the sizes of the routers' BPF maps before it opens idle connections, and what each
-// connection adds to them.
-func (w *testbed) measurePerConnection() (before, each []float64, err error) {
-	if before, err = w.mapBytes(); err != nil {
-		return nil, nil, err
-	}
+// measurePerConnection returns for each router what an idle connection adds to its BPF maps.
+func (w *testbed) measurePerConnection() (each []float64, err error) {
+	before := extract(pidsOf(w.processes), mapBytes)
 	client, err := w.Start(w.client, &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	defer func() { err = errors.Join(err, w.Stop(client, syscall.SIGTERM)) }()
-	after, err := w.mapBytes()
-	for i := range after {
-		each = append(each, (after[i]-before[i])/idleConnections)
+	for i, after := range extract(pidsOf(w.processes), mapBytes) {
+		each = append(each, (after-before[i])/idleConnections)
 	}
-	return before, each, err
+	return each, w.Stop(client, syscall.SIGTERM)
 }

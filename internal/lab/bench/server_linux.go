@@ -43,6 +43,7 @@ const (
 	cmdDownload = 'd' // writes until the client closes
 	cmdEcho     = 'e' // responds with the server's name, then echoes each byte
 	cmdIdle     = 'i' // echoes the command, then waits for the client's end
+	cmdPark     = 'p' // responds with the server's name, and keeps the connection open
 	cmdCount    = 'n' // responds with the number of datagrams received
 
 	// These also respond with the server's name first.
@@ -53,6 +54,7 @@ const (
 type server struct {
 	serverRole
 	datagrams atomic.Uint64
+	parked    parkingLot
 }
 
 func (r *serverRole) Run(ctx context.Context) error {
@@ -168,6 +170,10 @@ func (s *server) serveBulk(c net.Conn) {
 	case cmdIdle:
 		c.Write(cmd[:])
 		io.Copy(io.Discard, c)
+	case cmdPark:
+		if s.parked.park(c.(*net.TCPConn)) == nil {
+			c.Write([]byte{s.Name})
+		}
 	case cmdCount:
 		c.Write(binary.BigEndian.AppendUint64(nil, s.datagrams.Load()))
 	case cmdSteadyUpload:

@@ -21,7 +21,7 @@ type testbed struct {
 	entry, server *lab.Host
 	serving       *lab.Host       // the one of the two that has to serve the client
 	target        netip.Addr      // what the client dials
-	processes     []*launch.Child // the routers that run
+	processes     []*launch.Child // the routers that run, or HAProxy
 }
 
 // newTestbed builds a testbed and waits until the client reaches a server through the

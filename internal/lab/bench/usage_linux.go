@@ -61,18 +61,19 @@ func processCPU(pids []int) (total float64, err error) {
 	return total, nil
 }
 
-// residentMemory returns the memory of processes, in bytes.
-func residentMemory(pids []int) (total float64, err error) {
+// footprint returns the memory of processes that their host cannot take back, in bytes: anonymous memory and BPF maps.
+func footprint(pids ...int) (total float64, err error) {
 	for _, pid := range pids {
-		statm, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
+		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", pid))
 		if err != nil {
 			return 0, err
 		}
-		var mapped, resident int // pages
-		if _, err := fmt.Sscan(string(statm), &mapped, &resident); err != nil {
+		_, rest, _ := strings.Cut(string(text), "\nAnonymous:")
+		var kibibytes float64
+		if _, err := fmt.Sscan(rest, &kibibytes); err != nil {
 			return 0, fmt.Errorf("memory of %d: %w", pid, err)
 		}
-		total += float64(resident) * float64(os.Getpagesize())
+		total += kibibytes*1024 + mapBytes(pid)
 	}
 	return total, nil
 }
