@@ -65,6 +65,7 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		}
 		return ended
 	}
+	page := pageOf(r.Scenario)
 	var running sync.WaitGroup
 	for i := range map[string]int{"polls": 300 * r.Scenario.Hosts, "uploads": r.Scenario.Hosts - 1}[r.Scenario.Unanswered] {
 		running.Go(func() { record(0, 0, keepWaiting(ctx, r.Targets[i%len(r.Targets)], r.Scenario.Unanswered)) })
@@ -72,7 +73,7 @@ func (r *webClientRole) Run(ctx context.Context) error {
 	for a := range arrivals {
 		cadence.Sleep(ctx, time.Until(began.Add(realTime(a.At))))
 		running.Go(func() {
-			to, get := r.Targets[a.Entry%len(r.Targets)], request
+			to, get := r.Targets[a.Entry%len(r.Targets)], page.request
 			if r.Scenario.KeepAlive > 0 {
 				v := newVisitor(r.Scenario)
 				defer v.CloseIdleConnections()
@@ -92,8 +93,34 @@ func (r *webClientRole) Run(ctx context.Context) error {
 	return nil
 }
 
+// A webPage is the whole response to a request that has a connection of its own.
+type webPage []byte
+
+func pageOf(sc sim.Scenario) webPage {
+	size := len(httpBody) + sc.Download
+	return fmt.Appendf(nil, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", size, bytes.Repeat([]byte("x"), size))
+}
+
+// expect reads until the end, and fails unless it gets the page. It keeps no copy, which would cost more than the transfer.
+func (p webPage) expect(r io.Reader) error {
+	buf := make([]byte, min(len(p), 64<<10))
+	for rest := p; ; {
+		n, err := r.Read(buf)
+		if !bytes.HasPrefix(rest, buf[:n]) {
+			return errWrongBytes
+		}
+		rest = rest[n:]
+		if err == io.EOF && len(rest) == 0 {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
 // request requests a page that takes the server the time work. entry is the number of the entry host.
-func request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
+func (p webPage) request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
 	if err != nil {
 		return err
@@ -103,17 +130,14 @@ func request(ctx context.Context, to netip.AddrPort, entry int, work time.Durati
 	if _, err := fmt.Fprintf(conn, "GET /%d/%d HTTP/1.1\r\nHost: carom\r\nConnection: close\r\n\r\n", work, entry); err != nil {
 		return err
 	}
-	page, err := io.ReadAll(conn)
-	if err == nil && !bytes.Equal(page, httpCloseResponse) {
-		return errWrongBytes
-	}
-	return err
+	return p.expect(conn)
 }
 
 // A slotServer is a host's web server: it waits as long as each request says, for a limited
 // number at a time; the others queue.
 type slotServer struct {
 	number               int
+	page                 webPage
 	fails                bool // it closes each connection at once
 	requests, redirected atomic.Uint64
 	inFlight             *atomic.Int32 // the requests that have a slot or wait for one
@@ -156,7 +180,7 @@ func (s *slotServer) serve(c net.Conn) {
 	}
 	var entry int
 	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err == nil && !s.fails {
-		s.respond(c, httpCloseResponse, work, entry)
+		s.respond(c, s.page, work, entry)
 	}
 }
 

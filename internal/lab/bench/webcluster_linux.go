@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/sim"
@@ -35,8 +36,8 @@ type webCluster struct {
 	proxy     *lab.Host
 	haproxy   *launch.Child
 
-	reportsLoad bool
-	loadFiles   []string // by host, each with the count of its server's requests in flight
+	balancer  string   // the variant of carom that the routers run
+	loadFiles []string // by host, each with the count of its server's requests in flight
 }
 
 // close removes the cluster.
@@ -50,17 +51,17 @@ func (c *webCluster) close() error {
 // routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
 // built again.
 func routerSettings(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Protocol)
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Download, sc.Userspace, sc.Protocol)
 }
 
-// newWebCluster returns when all routers can redirect. If reportsLoad, the routers report their servers' requests in
-// flight. After an error nothing is left behind.
-func newWebCluster(ctx context.Context, sc sim.Scenario, reportsLoad bool) (*webCluster, error) {
+// newWebCluster returns when all routers can redirect. They are set up for a balancer, such as byTUN.
+// After an error nothing is left behind.
+func newWebCluster(ctx context.Context, sc sim.Scenario, balancer string) (*webCluster, error) {
 	base, err := newCluster(ctx, launch.Config{Hosts: sc.Hosts})
 	if err != nil {
 		return nil, err
 	}
-	c := &webCluster{cluster: base, sc: sc, reportsLoad: reportsLoad}
+	c := &webCluster{cluster: base, sc: sc, balancer: balancer}
 	if err := c.build(); err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -85,7 +86,7 @@ func (c *webCluster) startServer(i int) error {
 		return err
 	}
 	c.loadFiles = append(c.loadFiles, filepath.Join(dir, "load"))
-	s := &slotServer{number: i, fails: c.sc.Fails(i)}
+	s := &slotServer{number: i, fails: c.sc.Fails(i), page: pageOf(c.sc)}
 	if s.inFlight, err = openSharedCount(c.loadFiles[i]); err != nil {
 		return err
 	}
@@ -111,8 +112,11 @@ func (c *webCluster) router(i int) launch.Role {
 		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
 		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true, HasChecked: c.sc.Failing > 0,
 	}
-	if c.reportsLoad {
+	switch c.balancer {
+	case byOwnLoad:
 		r.LoadFile = c.loadFiles[i]
+	case byTUN:
+		r.Userspace = &userspaceRouter{Mode: dpr.L2}
 	}
 	return r
 }
@@ -127,6 +131,7 @@ func (c *webCluster) startProxy() (err error) {
 	maxconn %d
 defaults
 	balance leastconn
+	option splice-auto
 	timeout connect 1m
 	timeout client 1m
 	timeout server 1m
@@ -228,7 +233,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom, byConns, byChecked, byOwnLoad:
+	case byCarom, byConns, byChecked, byOwnLoad, byTUN:
 		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, c.haproxy.PID())

@@ -20,6 +20,11 @@ func TestWebCluster(t *testing.T) {
 		Hosts: 2, Slots: 4, Load: 0.5, Entry: "one", Period: 5, Service: "fixed", Length: 12, Warm: -1,
 		Events: []sim.Event{{At: 6, Host: 1, What: "speed", Speed: 2}},
 	}.WithDefaults()
+	bulk := sc
+	bulk.Download = 100_000
+	bulk.Userspace = true
+	bulk.Length = 7
+	t.Run("downloads in user space", func(t *testing.T) { testWebCluster(t, bulk) })
 	t.Run("short", func(t *testing.T) { testWebCluster(t, sc) })
 	sc.Requests, sc.KeepAlive, sc.Protocol, sc.Events = 2, 5, "HTTP/2", []sim.Event{{At: 6, What: "reload"}}
 	t.Run("keep-alive", func(t *testing.T) { testWebCluster(t, sc) })
@@ -27,7 +32,11 @@ func TestWebCluster(t *testing.T) {
 
 func testWebCluster(t *testing.T, sc sim.Scenario) {
 	t.Setenv("TMPDIR", t.TempDir())
-	c, err := newWebCluster(t.Context(), sc, false)
+	routers := byCarom
+	if sc.Userspace {
+		routers = byTUN
+	}
+	c, err := newWebCluster(t.Context(), sc, routers)
 	require.NoError(t, err)
 	sent := uint64(0)
 	arrivals, err := sc.Arrivals()

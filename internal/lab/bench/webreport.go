@@ -19,7 +19,7 @@ const evaluationHead = `# Evaluation
 
 This page compares web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
+Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + ` and splicing, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
 
 `
 
@@ -109,6 +109,7 @@ func (e *evaluation) write(out string) error {
 	e.writeResults(&b, "median, ms", names, medianOf)
 	e.writeResults(&b, "99th percentile, ms", names, p99Of)
 	e.writeResults(&b, "99th percentile of the wait, ms", []string{byDNS, byHAProxy, byHTTPMode, byCarom, byOneQueue}, waitOf)
+	e.writeUserspace(&b)
 	e.writeCosts(&b)
 	for i := range studies {
 		studies[i].describe(&b)
@@ -153,6 +154,22 @@ func (s *webStudy) targets() (rows [][]string) {
 		add("share failed − that of DNS alone", s.Targets.FailedBeyondDNS, extract(c.Costs[byCarom], beyondDNS))
 	}
 	return rows
+}
+
+// writeUserspace writes the table that compares the routers in user space with HAProxy.
+func (e *evaluation) writeUserspace(b *bytes.Buffer) {
+	t := newTable(byTUN+" ÷ "+byHAProxy, nil, []string{"median", "99th percentile", "CPU"})
+	for s, c := range e.listedCells() {
+		if !c.Scenario.Userspace {
+			continue
+		}
+		ratio := func(of func(sim.Result) float64) samples {
+			return extract(c.Got[byTUN], of).dividedBy(extract(c.Got[byHAProxy], of))
+		}
+		cpu := extract(c.Costs[byTUN], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf))
+		t.addRow(s.label(c), ratio(medianOf), ratio(p99Of), cpu)
+	}
+	t.write(b)
 }
 
 // cost returns the medians of a balancer's costs.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,11 +122,18 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	if cells[0].Scenario.KeepAlive > 0 {
 		return measureAtOnce(ctx, name, cells)
 	}
-	c, err := newWebCluster(ctx, cells[0].Scenario, false)
+	c, err := newWebCluster(ctx, cells[0].Scenario, byCarom)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
+	own := map[string]*webCluster{} // of the balancers that cannot share the cluster
+	if cells[0].Scenario.Userspace {
+		if own[byTUN], err = newWebCluster(ctx, cells[0].Scenario, byTUN); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, own[byTUN].close()) }()
+	}
 	order := balancersFor(cells[0].Scenario)
 	for _, cell := range cells {
 		for _, seed := range cell.Seeds {
@@ -133,7 +141,7 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 				if w.name == byDNS && seed != cell.Seeds[0] {
 					continue // it is far from the others, and has no target
 				}
-				if err := cell.measureOnce(c, seed, w.name); err != nil {
+				if err := cell.measureOnce(cmp.Or(own[w.name], c), seed, w.name); err != nil {
 					return fmt.Errorf("%s, %s: %w", name, w.name, err)
 				}
 			}
@@ -153,7 +161,7 @@ func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err erro
 		if w.name == byConns {
 			w.adapt(&sc)
 		}
-		if clusters[i], err = newWebCluster(ctx, sc, w.name == byOwnLoad); err != nil {
+		if clusters[i], err = newWebCluster(ctx, sc, w.name); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, clusters[i].close()) }()

@@ -25,6 +25,7 @@ const (
 	byConns    = "carom by connections alone"
 	byChecked  = "carom with a check"
 	byOwnLoad  = "carom with Service.Load"
+	byTUN      = "carom in user space"
 	byOneQueue = "one queue for all"
 )
 
@@ -43,6 +44,9 @@ func balancersFor(sc sim.Scenario) []balancer {
 	list := slices.Clone(balancers)
 	if sc.Failing > 0 {
 		list = append(list, balancer{byChecked, func(*sim.Scenario) {}}) // the simulator has no checks
+	}
+	if sc.Userspace {
+		list = append(list, balancer{byTUN, func(*sim.Scenario) {}})
 	}
 	if sc.Protocol == "HTTP/2" {
 		list = append(list, balancer{byOwnLoad, func(*sim.Scenario) {}}) // the simulator sees all requests anyway
@@ -127,6 +131,8 @@ func checkRunnable(sc sim.Scenario) error {
 		return fmt.Errorf("notice_loss: real clusters lose none")
 	case sc.KeepAlive == 0 && (sc.Requests > 1 || sc.Protocol != "" || sc.Unanswered != ""), sc.KeepAlive > 0 && (sc.Distance > 0 || sc.Failing > 0):
 		return fmt.Errorf("keep_alive: real clusters need it for requests, protocol and unanswered, and cannot combine it with distance or failing")
+	case sc.Download < 0, sc.Download > 0 && sc.KeepAlive > 0:
+		return fmt.Errorf("download: give a number of bytes, and no keep_alive")
 	case waiting > maxWaiting:
 		return fmt.Errorf("load: at %g there are %.0f requests waiting at the end, more than %d: make it or the length less", sc.Load, waiting, maxWaiting)
 	case sc.Sharing || sc.Routers > 0 || sc.Limit > 0 || sc.Crowd.Times > 1:

@@ -57,6 +57,10 @@ type Scenario struct {
 	// Unanswered gives a real cluster with KeepAlive further connections, which wait and cost nothing: "polls" are 300
 	// long polls on each host, and "uploads" one slow upload on each host but the last, while all responses are downloads.
 	Unanswered string `json:"unanswered,omitempty"`
+	// Download is how many bytes a real cluster without KeepAlive adds to each response.
+	Download int `json:"download,omitempty"`
+	// Userspace makes a real cluster run the scenario with routers in user space, too.
+	Userspace bool `json:"userspace,omitempty"`
 
 	// Speeds are the hosts' speeds, repeated as often as needed; none means 1.
 	Speeds []float64 `json:"speeds,omitempty"`
