@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -9,6 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/offheap"
 )
 
 const (
@@ -32,7 +34,8 @@ type handshakeTable struct {
 	waiting []*handshake // those that may have a due time
 }
 
-// A handshake is a slot of the table: a saved SYN, and what has become of it.
+// A handshake is a slot of the table: a saved SYN, and what has become of it. It must contain no pointers, since the
+// garbage collector does not see the slots.
 type handshake struct {
 	progress
 	// The slot is taken while these differ. Most releases need no lock.
@@ -59,7 +62,9 @@ func (s *handshake) isBusy(now time.Duration) bool {
 func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
 	t.wake = make(chan struct{}, 1)
-	t.slots = make([]handshake, n)
+	slots, release := offheap.Make[handshake](n)
+	runtime.AddCleanup(t, func(release func()) { release() }, release)
+	t.slots = slots
 	t.waiting = make([]*handshake, 0, n)
 }
 

@@ -257,7 +257,7 @@ func outputOf(p *Packet) output {
 // readLoop reads from one device until it fails.
 func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	// Most batches and packets are short, so most of these megabytes are never touched.
-	slab, release := offheap.Bytes(maxBatch * (Headroom + MaxPacket))
+	slab, release := offheap.Make[byte](maxBatch * (Headroom + MaxPacket))
 	defer release()
 	pkts := packetsIn(slab, MaxPacket)
 	sorted := make([]Packet, 0, maxBatch)

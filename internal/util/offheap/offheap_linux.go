@@ -2,14 +2,19 @@
 
 package offheap
 
-import "golang.org/x/sys/unix"
+import (
+	"unsafe"
 
-// Bytes returns n zero bytes. Using them after release crashes the program.
-func Bytes(n int) (b []byte, release func()) {
-	b, err := unix.Mmap(-1, 0, n, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	"golang.org/x/sys/unix"
+)
+
+// Make returns n zero values, whose type must contain no pointers. Using them after release crashes the program.
+func Make[T any](n int) (values []T, release func()) {
+	size := n * int(unsafe.Sizeof(values[0]))
+	b, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
-		return make([]byte, n), func() {}
+		return make([]T, n), func() {}
 	}
 	_ = unix.Madvise(b, unix.MADV_NOHUGEPAGE) // It fails if the kernel has no huge pages.
-	return b, func() { _ = unix.Munmap(b) }
+	return unsafe.Slice((*T)(unsafe.Pointer(&b[0])), n), func() { _ = unix.Munmap(b) }
 }

@@ -2,5 +2,5 @@
 
 package offheap
 
-// Bytes returns n zero bytes of the heap. The race detector also needs this version, since it sees only Go's own memory.
-func Bytes(n int) (b []byte, release func()) { return make([]byte, n), func() {} }
+// Make returns n zero values in the heap. The race detector also needs this version, since it sees only Go's own memory.
+func Make[T any](n int) (values []T, release func()) { return make([]T, n), func() {} }
