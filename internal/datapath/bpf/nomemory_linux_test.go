@@ -21,7 +21,9 @@ func (k *runner) withFailingHelpers(t *testing.T, helpers ...asm.BuiltinFunc) (p
 	t.Helper()
 	spec, err := loadDatapath()
 	require.NoError(t, err)
-	require.NoError(t, (&settings{synRate: -1, node: k.cfg.Node, maxFlows: fewFlows}).apply(spec))
+	set := settings{synRate: -1, node: k.cfg.Node, maxFlows: fewFlows}
+	require.NoError(t, k.fitMaps(&set))
+	require.NoError(t, set.apply(spec))
 	for _, p := range spec.Programs {
 		for i, in := range p.Instructions {
 			if in.IsBuiltinCall() && slices.Contains(helpers, asm.BuiltinFunc(in.Constant)) {

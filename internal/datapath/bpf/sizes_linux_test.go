@@ -102,9 +102,11 @@ func TestLRUMapsOnePastTheirLimit(t *testing.T) {
 	k.runMany(t, last+1, func(i int) []byte { return fragments(i)[0] })
 	_, ok := k.flows.Install(&dpr.FlowRecord{Service: "game", Proto: dpr.UDP, Peer: l2Peer, FlowKey: dpr.FlowKey{Client: client(last), Frontend: s.game}})
 	require.True(t, ok)
+	k.setAge(time.Second) // A running engine would get all fragments.
 	verdict, _ := k.run(t, k.progs.objects.Ingress, fragments(last)[1])
 	require.Equal(t, "redirect, offloaded", verdict, "the newest datagram's ports are known")
 
+	k.Heartbeat()
 	last = int(k.progs.objects.Arrivals.MaxEntries())
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
 	for i := range last + 1 {
