@@ -216,8 +216,9 @@ keys:
 
 # How many flows can be redirected to peers at the same time, and how many this host can serve
 # before peers avoid it. UDP flows may take up to half. Each open flow needs 100 to 300 bytes.
-# Beyond the limit, this host still serves its own clients. The default depends on the host's
-# memory: it is 131072 with 2 GB, and at most 1048576. (restart)
+# Beyond the limit, this host still serves its own clients. The log and doctor warn when a table
+# is three quarters full. The default is 131072, or 65536 with at most 1 GiB of memory. With BPF,
+# room for a million flows takes 50 MB more, even while it is unused. (restart)
 #max_flows: 1048576              # example; default: by memory
 
 # How many new TCP connections a second the router handles. If there are more, as in a SYN
