@@ -105,6 +105,7 @@ func setUpDNAT(w *testbed) error {
 func setUpHAProxy(w *testbed) error {
 	proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
 	maxconn 8000
+	maxpipes 500
 defaults
 	mode tcp
 	option splice-auto

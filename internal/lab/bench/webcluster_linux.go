@@ -129,6 +129,7 @@ func (c *webCluster) startProxy() (err error) {
 	var conf strings.Builder
 	fmt.Fprintf(&conf, `global
 	maxconn %d
+	maxpipes 500
 defaults
 	balance leastconn
 	option splice-auto
