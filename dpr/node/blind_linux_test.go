@@ -32,6 +32,7 @@ func TestBlindAttacks(t *testing.T) {
 	if !ownProcess(t, fmt.Sprint("-pairs=", *pairs)) {
 		return
 	}
+	logtest.Expect(t, "table-filling")
 	const (
 		table = 20_000
 		real  = 100
