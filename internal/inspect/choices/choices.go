@@ -55,9 +55,20 @@ type snapshotSummary struct {
 	isComplete bool          // the candidates are all hosts
 	index      []int32       // the candidates' indexes in the snapshot
 
-	states unique.Handle[[maxCandidates]hostState] // of the candidates; summaries with equal states share them
-	ages   [maxCandidates]time.Duration            // of the candidates' reports
+	states  unique.Handle[[maxCandidates]hostState] // of the candidates; summaries with equal states share them
+	figures [maxCandidates]hostFigures
 }
+
+// hostFigures are the fields of an lb.Host that change with each snapshot, in half of their size.
+type hostFigures struct {
+	age, meanWait, price microseconds
+	rate                 float32
+}
+
+type microseconds float32
+
+func toMicroseconds(d time.Duration) microseconds { return microseconds(d.Microseconds()) }
+func (m microseconds) duration() time.Duration    { return time.Duration(m) * time.Microsecond }
 
 // A hostState has the facts about a candidate that rarely change.
 type hostState struct {
@@ -80,7 +91,7 @@ func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapsh
 	for k, i := range x.index {
 		h := &s.Hosts[i]
 		states[k] = hostState{id: h.ID, excluded: s.Excluded[h.ID], weight: h.Weight, flags: h.Flags}
-		x.ages[k] = h.Age
+		x.figures[k] = hostFigures{age: toMicroseconds(h.Age), meanWait: toMicroseconds(h.MeanWait), price: toMicroseconds(h.Price), rate: float32(h.Rate)}
 	}
 	x.states = unique.Make(states)
 	return x
@@ -91,7 +102,11 @@ func (x *snapshotSummary) hosts() []lb.Host {
 	hosts := make([]lb.Host, len(x.index))
 	for k := range hosts {
 		state := x.states.Value()[k]
-		hosts[k] = lb.Host{ID: state.id, Weight: state.weight, Flags: state.flags, Age: x.ages[k]}
+		f := x.figures[k]
+		hosts[k] = lb.Host{
+			ID: state.id, Weight: state.weight, Flags: state.flags,
+			Age: f.age.duration(), MeanWait: f.meanWait.duration(), Price: f.price.duration(), Rate: float64(f.rate),
+		}
 	}
 	return hosts
 }
