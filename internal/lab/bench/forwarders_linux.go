@@ -102,19 +102,24 @@ func setUpDNAT(w *testbed) error {
 	return err
 }
 
+// setUpHAProxy starts HAProxy, which splices the transfers. Its option splice-auto gains much less.
 func setUpHAProxy(w *testbed) error {
 	proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
 	maxconn 8000
 	maxpipes 500
 defaults
 	mode tcp
-	option splice-auto
 	timeout connect 5s
 	timeout client 1h
 	timeout server 1h
-listen bench
-	bind :%d-%d
-	server s %v
+listen requests
+	bind :%[1]d
+	server s %[3]v
+listen transfers
+	bind :%[2]d
+	option splice-request
+	option splice-response
+	server s %[3]v
 `, httpPort, bulkPort, w.server.Addr4()))
 	w.processes = []*launch.Child{proxy}
 	return err

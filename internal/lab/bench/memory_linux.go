@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -27,6 +28,11 @@ func runMemory(ctx context.Context, o *options) (_ *report, err error) {
 	if err := l.addFootprints(t, "idle"); err != nil {
 		return nil, err
 	}
+	own, err := footprint(os.Getpid())
+	if err != nil {
+		return nil, err
+	}
+	l.report.Notes = append(l.report.Notes, fmt.Sprintf("The routers are embedded in this program, which takes %.1f MB without one.", own/1e6))
 	connections := cmp.Or(o.connections, 100_000)
 	for _, w := range l.testbeds {
 		logProgress("%d connections through %s", connections, w.name)

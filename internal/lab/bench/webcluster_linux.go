@@ -132,11 +132,13 @@ func (c *webCluster) startProxy() (err error) {
 	maxpipes 500
 defaults
 	balance leastconn
-	option splice-auto
 	timeout connect 1m
 	timeout client 1m
 	timeout server 1m
 `, 2*maxWaiting)
+	if c.sc.Download > 0 {
+		conf.WriteString("\toption splice-response\n")
+	}
 	for mode, port := range map[string]int{"tcp": httpPort, "http": httpModePort} {
 		fmt.Fprintf(&conf, "listen %s\n\tmode %[1]s\n\tbind :%d\n", mode, port)
 		for i, h := range c.Hosts {

@@ -19,7 +19,7 @@ const evaluationHead = `# Evaluation
 
 This page compares web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + ` and splicing, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
+Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. It splices downloads. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
 
 `
 
