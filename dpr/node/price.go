@@ -1,31 +1,65 @@
 package node
 
 import (
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // setPrices sets lb.Host.Price in a service's snapshot.
 func setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
-	// One host's word is enough, since a host with few clients knows nothing about its responses.
-	var responseBytes uint32
-	for i := range members {
-		m := &members[i]
-		if report := frontends.FindService(m, service); report != nil && m.State != reports.Down {
-			responseBytes = max(responseBytes, report.ConnStats.ResponseBytes)
-		}
-	}
+	responseBytes := findResponseBytes(service, members)
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
 		h.Price = routes[h.ID].priced().Price(responseBytes)
 	}
 }
 
+// findResponseBytes returns the length of a service's typical response. One host's word is enough, since a host with few
+// clients knows nothing about its responses.
+func findResponseBytes(service string, members []reports.Member) (longest uint32) {
+	for i := range members {
+		m := &members[i]
+		if report := frontends.FindService(m, service); report != nil && m.State != reports.Down {
+			longest = max(longest, report.ConnStats.ResponseBytes)
+		}
+	}
+	return longest
+}
+
+// isDryRun reports whether the service is only measured, and never redirected.
+func (s *Service) isDryRun() bool {
+	_, stays := s.Policy.(policies.Stay)
+	return stays
+}
+
+// describeDryRun returns what this host has measured of a service, or nil if the service is balanced.
+func (n *router) describeDryRun(s *Service, members []reports.Member) *status.DryRun {
+	if !s.isDryRun() {
+		return nil
+	}
+	run := &status.DryRun{
+		HasWaits: s.Proto == dpr.TCP || s.Load != nil,
+		Waits:    n.notifier.Waits(s.Name, price.HistorySpan),
+		Prices:   make(map[string]time.Duration),
+	}
+	responseBytes := findResponseBytes(s.Name, members)
+	for peer, r := range n.view.Load().routes {
+		run.Prices[peer] = r.priced().Price(responseBytes)
+	}
+	return run
+}
+
 // measureWaits puts the rate and the mean wait of each service into this host's report.
 func (n *router) measureWaits() {
 	for _, s := range n.current.Load().Services {
-		rate, meanWait := n.notifier.ReadMeter(s.Name)
+		rate, meanWait := n.notifier.ReadMeter(s.Name, s.isDryRun())
 		n.table.SetWait(s.Name, rate, meanWait)
 	}
 }

@@ -57,7 +57,7 @@ services:
     #                      (but not if clearly more requests wait there)
     #   least-connections:slow-start=30s   the same, but new hosts start slowly
     #   rr                 all hosts in turn, by weight
-    #   stay               always this host: nothing is redirected
+    #   stay               always this host; a dry run, which "carom doctor" judges
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
     #policy: least-connections
     # Keeps a client on one host. The policy chooses the host for the client's first connection.

@@ -221,6 +221,7 @@ type webServer struct {
 	serviceTime time.Duration
 	slots       chan struct{} // nil: no limit
 	served      atomic.Int64
+	waiting     atomic.Int32 // the requests that are not answered yet
 }
 
 func newWebServer(serviceTime time.Duration, slots int) *webServer {
@@ -232,6 +233,8 @@ func newWebServer(serviceTime time.Duration, slots int) *webServer {
 }
 
 func (w *webServer) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
+	w.waiting.Add(1)
+	defer w.waiting.Add(-1)
 	if w.slots != nil {
 		select {
 		case w.slots <- struct{}{}: // in the order of their arrival

@@ -78,6 +78,10 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		cfg.Peers = r.seeds()
 		cfg.Transport = reports.Opener(func(t reports.TransportConfig) (reports.Transport, error) { return newGossip(h, r, t) })
 	}
+	server := newWebServer(c.o.ServiceTime, c.o.Slots)
+	if c.o.Page { // The page shows the mean wait, and a host in memory has no kernel that counts the requests.
+		cfg.Services[0].Load = func() int { return int(server.waiting.Load()) }
+	}
 	n, err := c.StartNode(h, cfg)
 	if err != nil {
 		return err
@@ -93,7 +97,6 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 	if err != nil {
 		return err
 	}
-	server := newWebServer(c.o.ServiceTime, c.o.Slots)
 	c.Go(func(ctx context.Context) error { return server.serve(ctx, ln) })
 	c.routers, c.servers = append(c.routers, n), append(c.servers, server)
 	return nil

@@ -271,6 +271,7 @@ func (s *fourHosts) outputOf(name, args string) string {
 func shape(text string) []string {
 	for _, r := range []struct{ old, new string }{
 		{`#key=\w+`, "#key="},
+		{`(\d+ms|\d+\.\ds|-) +no:`, "0ms no:"}, // the mean wait
 		{`\d+(s|m|h\d+m|d)\b`, "0s"},
 		{`\d+`, "0"},
 		{`"?\[(h0 ?)+\]"?`, "[h0]"},

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -61,6 +62,8 @@ type ServiceCounts struct {
 	RedirectedIn  uint64   `json:"taken"`
 	Refused       uint64   `json:"refused"`
 	Forecast      Forecast `json:"forecast"`
+	// MeanWait is how long the connections of the last minute have waited for the server; nil if none was measured.
+	MeanWait *float64 `json:"mean_wait_seconds,omitempty"`
 	// Direct lists the clients that always get this host if they dial it.
 	Direct []netip.Prefix `json:"direct,omitempty"`
 }
@@ -143,10 +146,17 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 func viewService(s *status.Status, name string) ServiceCounts {
 	own, n := s.Services[name], s.Engine.Services[name]
 	return ServiceCounts{
-		Connections: own.Conns, Waiting: own.Waiting, Healthy: own.Healthy, Direct: own.Direct,
+		Connections: own.Conns, Waiting: own.Waiting, Healthy: own.Healthy, Direct: own.Direct, MeanWait: viewMeanWait(own.Waits),
 		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
 		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
 	}
+}
+
+func viewMeanWait(w price.Waits) *float64 {
+	if w.Conns == 0 {
+		return nil
+	}
+	return new(w.Mean())
 }
 
 // drainWords returns the API's words for what a host no longer does: "take" new connections, or redirect them ("hand").

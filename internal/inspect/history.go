@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -26,9 +26,9 @@ type ownTimeline struct {
 // A timeline has one value of each kind for each step. Null means unknown.
 type timeline struct {
 	Connections []*int     `json:"connections"`
-	Dialled     []*int     `json:"dialled"`     // the new connections of the step that were dialled at the host,
-	Served      []*int     `json:"served"`      // and those that it has served
-	DecisionUS  []*float64 `json:"decision_us"` // mean time of a choice, in microseconds
+	Dialled     []*int     `json:"dialled"`           // the new connections of the step that were dialled at the host,
+	Served      []*int     `json:"served"`            // and those that it has served
+	MeanWait    []*float64 `json:"mean_wait_seconds"` // in the minute before the step
 }
 
 // A history has the last minutes of a host.
@@ -43,21 +43,12 @@ type history struct {
 // A sample is the state of a host, for all of its services together.
 type sample struct {
 	connections     int
-	dialled, served uint64        // since the router started
-	timed           uint64        // choices,
-	took            time.Duration // and how long they took together
+	dialled, served uint64      // since the router started
+	waits           price.Waits // of the last minute
 }
 
 // A peerHistory has the connections of a peer, each at its step modulo historySteps.
 type peerHistory [historySteps]struct{ step, connections uint32 }
-
-// meanChoiceTime returns the mean since an earlier sample in microseconds, or nil if nothing was timed.
-func (s sample) meanChoiceTime(since sample) *float64 {
-	if s.timed == since.timed {
-		return nil
-	}
-	return new(float64(s.took-since.took) / float64(s.timed-since.timed) / 1e3)
-}
 
 // add adds a sample. Steps without a sample are unknown.
 func (h *history) add(now time.Time, s sample, members []reports.Member) {
@@ -74,7 +65,7 @@ func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	c.Connections = appendStep(c.Connections, missed, &s.connections)
 	c.Dialled = appendStep(c.Dialled, missed, increase(h.counted.dialled, s.dialled))
 	c.Served = appendStep(c.Served, missed, increase(h.counted.served, s.served))
-	c.DecisionUS = appendStep(c.DecisionUS, missed, s.meanChoiceTime(h.counted))
+	c.MeanWait = appendStep(c.MeanWait, missed, viewMeanWait(s.waits))
 	c.Last, h.counted = step, s
 	h.recordPeers(step, members)
 }
@@ -160,7 +151,7 @@ func (r *run) viewHistory(ctx context.Context, now time.Time) historyView {
 // upTo returns the historySteps steps that end with this one.
 func (c *ownTimeline) upTo(end int64) timeline {
 	old := end - c.Last
-	return timeline{alignSteps(c.Connections, old), alignSteps(c.Dialled, old), alignSteps(c.Served, old), alignSteps(c.DecisionUS, old)}
+	return timeline{alignSteps(c.Connections, old), alignSteps(c.Dialled, old), alignSteps(c.Served, old), alignSteps(c.MeanWait, old)}
 }
 
 // alignSteps returns historySteps values up to now, from a list whose last value is old steps ago. old may be
@@ -175,11 +166,12 @@ func alignSteps[T any](list []*T, old int64) []*T {
 	return all
 }
 
-func sampleOf(s *status.Status, made *choices.Log) (sum sample) {
+func sampleOf(s *status.Status) (sum sample) {
 	for name := range s.Services {
 		v := viewService(s, name)
 		sum.connections, sum.dialled, sum.served = sum.connections+v.Connections, sum.dialled+v.Dialled, sum.served+v.Served
+		sum.waits.Conns += s.Services[name].Waits.Conns
+		sum.waits.Waited += s.Services[name].Waits.Waited
 	}
-	sum.timed, sum.took, _ = made.Timing()
 	return sum
 }

@@ -168,7 +168,7 @@ func (in *Inspector) watch(ctx context.Context, inHost func(func() error) error)
 		s, alone := in.Status()
 		local.keep(ctx, alone == nil)
 		if alone == nil {
-			in.history.add(time.Now(), sampleOf(&s, &in.Choices), s.Members)
+			in.history.add(time.Now(), sampleOf(&s), s.Members)
 		}
 		before := refused
 		refused = countRefused(&s.Reports)

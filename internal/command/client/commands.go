@@ -47,6 +47,7 @@ func statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "status", Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped", Args: cli.ArgCount(0, 0),
 		Long: `Show the whole cluster, as this host sees it. OPEN is the number of connections that a host serves now.
+WAITING counts its unanswered requests, and MEAN WAIT is how long a connection has waited in the last minute.
 The other figures count since its router started: connections that clients dialled there, that it served,
 that it redirected to other hosts, and that it received from them.`,
 	}
@@ -360,7 +361,7 @@ func doctorCommand(examineStopped Examiner) *cobra.Command {
 		Use: "doctor", Short: "Find common problems, on hosts and between them, and say how to fix them", Args: cli.ArgCount(0, 0),
 		Long: `Check what often goes wrong, on each host and from each host to each other: privileges, kernel, firewalls,
 source filters, full-size packets, NAT, keys and IDs, settings that differ, clocks, a full connection tracking
-table, the cluster's name in DNS.
+table, the cluster's name in DNS. With "policy: stay", also say whether balancing would help.
 The exit status is 1 if something is wrong. If no router is running, only this host is checked.`,
 	}
 	connect, asJSON, file := clientFlag(cmd), jsonFlag(cmd), cli.ConfigFlag(cmd)

@@ -63,7 +63,7 @@ func formatDuration(d time.Duration) string {
 // showCluster prints the output of "carom status".
 func showCluster(out io.Writer, v *inspect.Cluster) error {
 	table := newTable(out)
-	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tWAITING\tMAY STOP")
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tWAITING\tMEAN WAIT\tMAY STOP")
 	for i := range v.Hosts {
 		showHost(table, &v.Hosts[i], v.Time)
 	}
@@ -113,8 +113,12 @@ func showHost(table io.Writer, h *inspect.Host, now time.Time) {
 		if isService && !s.Healthy {
 			name += " (unhealthy)"
 		}
-		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%d\t%s\n",
-			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, s.Waiting, stop)
+		wait := "-"
+		if s.MeanWait != nil {
+			wait = status.FormatWait(*s.MeanWait)
+		}
+		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%d\t%s\t%s\n",
+			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, s.Waiting, wait, stop)
 	}
 }
 

@@ -23,14 +23,19 @@ type Description struct {
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
 	MTU     map[string]int `json:"mtu"`     // see status.Status.RouteMTU
 
-	Settings []status.CommonSetting `json:"settings"`
+	Settings []status.CommonSetting   `json:"settings"`
+	DryRuns  map[string]status.DryRun `json:"dry_runs"` // by service, for those that it can serve
 }
 
 // Describe returns the description of this host.
 func Describe(s *status.Status) Description {
 	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU, Settings: s.Settings.Common}
-	for _, service := range s.Services {
+	p.DryRuns = make(map[string]status.DryRun)
+	for name, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)
+		if service.DryRun != nil && service.Healthy && s.Weight(name) > 0 {
+			p.DryRuns[name] = *service.DryRun
+		}
 	}
 	return p
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -157,4 +158,27 @@ func TestSummarize(t *testing.T) {
 		{Host: "a", Peer: "c", Text: "c has a narrow path from a: 1400"},
 		{Host: "b", Peer: "c", Text: "c has a narrow path from b: 1300"},
 	}))
+}
+
+func TestJudgeDryRun(t *testing.T) {
+	const ms = time.Millisecond
+	for name, tt := range map[string]struct {
+		connsAtB        float64
+		atA, atB, price time.Duration
+		want            string
+	}{
+		"uneven":            {100, 900 * ms, 400 * ms, 0, "would help: in the last 10m0s, clients waited 900ms at a and 400ms at b"},
+		"the other way":     {100, 400 * ms, 900 * ms, 0, "900ms at b and 400ms at a"},
+		"worth a long way":  {100, 900 * ms, 400 * ms, 90 * ms, "would help"},
+		"not worth the way": {100, 900 * ms, 400 * ms, 450 * ms, "would not help: in the last 10m0s"},
+		"even":              {100, 500 * ms, 420 * ms, 0, "would not help"},
+		"chance of samples": {20, 1 * ms, 15 * ms, 0, "would not help"},
+		"few clients":       {5, 900 * ms, 400 * ms, 0, "too few clients to tell: in the last 10m0s, b had"},
+	} {
+		host := func(id, peer string, conns float64, mean time.Duration) dryRunHost {
+			waits := price.Waits{Seconds: 600, Conns: conns, Waited: conns * mean.Seconds()}
+			return dryRunHost{id, status.DryRun{HasWaits: true, Waits: waits, Prices: map[string]time.Duration{peer: tt.price}}}
+		}
+		require.Contains(t, judgeDryRun([]dryRunHost{host("a", "b", 100, tt.atA), host("b", "a", tt.connsAtB, tt.atB)}), tt.want, name)
+	}
 }

@@ -40,6 +40,7 @@ var (
 	descState   = NewDesc("state", "1 for the state that this host is in.", "state")
 	descConns   = NewDesc("connections", "Established connections that this host serves.", "service")
 	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer, or the load that its program reports.", "service")
+	descWait    = NewDesc("mean_wait_seconds", "How long the connections of the last minute have waited for this host's server, each with all its requests; 0 without any.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
 	descWeight  = NewDesc("service_weight", "This host's weight. With 0 it only redirects, and needs no server.", "service")
 
@@ -165,6 +166,7 @@ func (to Sink) collectSelf(s *status.Status) {
 	for name, service := range s.Services {
 		to.Gauge(descConns, float64(service.Conns), name)
 		to.Gauge(descWaiting, float64(service.Waiting), name)
+		to.Gauge(descWait, service.Waits.Mean(), name)
 		to.flag(descHealthy, service.Healthy, name)
 		to.Gauge(descWeight, float64(s.Weight(name)), name)
 	}

@@ -230,14 +230,14 @@ func history() object {
 	start := time.Now().Truncate(step).Add(-n * step)
 	each := object{}
 	for i, id := range hosts {
-		conns, decisions := make([]any, n), make([]any, n)
+		conns, waits := make([]any, n), make([]any, n)
 		dialled, served := slices.Repeat([]int{[]int{17, 5, 1, 1}[i]}, n), slices.Repeat([]int{6}, n)
 		for k := range n {
 			at := start.Add(time.Duration(k) * step)
 			conns[k] = connections(i, at)
-			decisions[k] = 3.1 + 1.2*math.Abs(math.Sin(float64(at.Unix())/5+float64(i))) + 5*math.Pow(math.Abs(math.Sin(float64(at.Unix())/31+float64(2*i))), 40)
+			waits[k] = 0.31 + 0.12*math.Abs(math.Sin(float64(at.Unix())/5+float64(i))) + 0.5*math.Pow(math.Abs(math.Sin(float64(at.Unix())/31+float64(2*i))), 40)
 		}
-		each[id] = object{"connections": conns, "dialled": dialled, "served": served, "decision_us": decisions}
+		each[id] = object{"connections": conns, "dialled": dialled, "served": served, "mean_wait_seconds": waits}
 	}
 	return object{"step_seconds": step.Seconds(), "start": start, "hosts": each}
 }

@@ -3,6 +3,7 @@
 package status
 
 import (
+	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -137,8 +139,29 @@ type ServiceState struct {
 	Conns int
 	// Waiting is the latest sample of lb.Host.Waiting.
 	Waiting int
+	// Waits are those of the last minute.
+	Waits price.Waits
+	// DryRun is nil unless the policy is policies.Stay.
+	DryRun *DryRun
 	// Healthy says that the server passes its check; see Service.Check.
 	Healthy bool
+}
+
+// A DryRun is what a host has measured of a service while it redirects nothing.
+type DryRun struct {
+	// HasWaits is false for a UDP service without node.Service.Load.
+	HasWaits bool        `json:"has_waits"`
+	Waits    price.Waits `json:"waits"`
+	// Prices has what a redirect would cost, by peer.
+	Prices map[string]time.Duration `json:"prices"`
+}
+
+// FormatWait returns a time in seconds as people read it.
+func FormatWait(seconds float64) string {
+	if seconds >= 1 {
+		return fmt.Sprintf("%.1fs", seconds)
+	}
+	return fmt.Sprintf("%.0fms", 1000*seconds)
 }
 
 // Conns counts the connections that depend on this host. Unless Config.NoPin is set, they survive a

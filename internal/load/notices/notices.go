@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -88,9 +89,16 @@ func (t *Notifier) SetServices(services []ServiceConfig) {
 func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
 // ReadMeter returns lb.Host.Rate and MeanWait for one of this host's services. Call it about twice a second.
-func (t *Notifier) ReadMeter(service string) (rate float64, meanWait time.Duration) {
+// isDryRun says that the policy never redirects.
+func (t *Notifier) ReadMeter(service string, isDryRun bool) (rate float64, meanWait time.Duration) {
 	counts := t.engine.ServiceStats(service)
-	return t.sampler.readMeter(service, counts.Served+counts.RedirectedIn)
+	return t.sampler.readMeter(service, counts.Served+counts.RedirectedIn, isDryRun)
+}
+
+// Waits returns the waits of one of this host's services, in the latest period that is at most so long. No period spans
+// the beginning or the end of a dry run.
+func (t *Notifier) Waits(service string, span time.Duration) price.Waits {
+	return t.sampler.readHistory(service, span)
 }
 
 // Attach connects a snapshot to the latest counts. It reports whether a peer's notice is current, and whether this
@@ -159,6 +167,11 @@ func (t *Notifier) Run(ctx context.Context) error {
 			t.notify()
 		case <-t.sampler.due.C:
 			if t.sample(true) {
+				t.notify()
+			}
+		case <-t.sampler.surveyDue.C:
+			t.engine.RefreshCounts(time.Now())
+			if t.sampler.survey() {
 				t.notify()
 			}
 		case <-ctx.Done():

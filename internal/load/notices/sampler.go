@@ -3,6 +3,7 @@ package notices
 import (
 	"cmp"
 	"math"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,6 +20,8 @@ const (
 	demandLasts = 2 * time.Second
 	// On average, the pause after a sample is at least sampleBackoff times as long as the sample took.
 	sampleBackoff = 50
+	// surveyLasts is how long the surveys go on after the last client.
+	surveyLasts = time.Minute
 )
 
 // A queue counts the waiting connections of one of this host's services.
@@ -31,16 +34,25 @@ type queue struct {
 // A counter belongs to the sampler. It outlasts a change of the services, since snapshots point to it.
 type counter struct {
 	atomic.Int32
-	meter price.Meter // the sampler's lock guards it
+
+	// The sampler's lock guards the rest.
+	meter    price.Meter
+	history  price.History // since isDryRun has last changed
+	isDryRun bool
 }
 
 // A sampler keeps the lengths of the queues up to date. They change twice with each request, which is too often to
 // wake the router, and nftables could not. So samples are taken when a connection begins or ends, and by a timer. A
 // fast timer costs about 1 % of a core, so it is fast only if a policy reads queues that may move by themselves.
+//
+// The meters cannot use these samples. One that is taken when a connection begins misses the request that follows, and
+// the next may be taken when the connection ends. So while there are clients, the meters get surveys: samples at random
+// times, which depend on nothing that clients do.
 type sampler struct {
-	count  func(map[string]int)
-	queues atomic.Pointer[map[string]queue]
-	due    *time.Timer // for the next call of sample
+	count     func(map[string]int)
+	queues    atomic.Pointer[map[string]queue]
+	due       *time.Timer // for the next call of sample
+	surveyDue *time.Timer // for the next call of survey
 
 	epoch     time.Time    // the zero of all times below
 	busyUntil atomic.Int64 // see demand
@@ -50,10 +62,13 @@ type sampler struct {
 	needsTimer, isFast bool
 	counts             map[string]int
 	cost, earliest     time.Duration // of the last sample, and for the next one
+	isSurveying        bool          // surveyDue is running
+	lastClientAt       time.Duration // when a queue last had a connection
 }
 
 func newSampler(count func(map[string]int)) *sampler {
 	s := &sampler{count: count, due: time.NewTimer(0), epoch: time.Now(), counts: make(map[string]int)}
+	s.surveyDue = time.NewTimer(math.MaxInt64)
 	s.queues.Store(new(map[string]queue))
 	return s
 }
@@ -64,10 +79,62 @@ func (s *sampler) lengthOf(service string) *counter {
 }
 
 // readMeter reads the meter of a service, which has served so many connections. Without a queue the results are 0.
-func (s *sampler) readMeter(service string, served uint64) (rate float64, meanWait time.Duration) {
+func (s *sampler) readMeter(service string, served uint64, isDryRun bool) (rate float64, meanWait time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.lengthOf(service).meter.Read(served, time.Since(s.epoch))
+	c := s.lengthOf(service)
+	now := time.Since(s.epoch)
+	before := c.meter.Total()
+	rate, meanWait = c.meter.Read(served, now)
+	if c.meter.Total().Conns > before.Conns {
+		s.noteClient(now)
+	}
+	if isDryRun != c.isDryRun { // people compare the times before and after
+		c.isDryRun = isDryRun
+		c.history = price.History{}
+	}
+	c.history.Add(c.meter.Total())
+	return rate, meanWait
+}
+
+// readHistory returns the waits of a service in the latest period that is at most so long.
+func (s *sampler) readHistory(service string, span time.Duration) price.Waits {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.lengthOf(service).history.Last(span)
+}
+
+// noteClient keeps the surveys going. The caller holds mu.
+func (s *sampler) noteClient(now time.Duration) {
+	s.lastClientAt = now
+	if !s.isSurveying {
+		s.isSurveying = true
+		s.surveyDue.Reset(rand.N(price.SampleInterval))
+	}
+}
+
+// survey updates the lengths, gives them to the meters, and reports whether one has changed.
+func (s *sampler) survey() (changed bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Since(s.epoch)
+	changed, _ = s.readLengths(now)
+	s.chargeSample(now)
+	for _, q := range *s.queues.Load() {
+		q.length.meter.Sample(int(q.length.Load()), now)
+	}
+	s.isSurveying = now-s.lastClientAt < surveyLasts
+	if s.isSurveying {
+		meanPause := max(price.SampleInterval, 2*sampleBackoff*s.cost) // the other samples keep half of the budget
+		s.surveyDue.Reset(meanPause/2 + rand.N(meanPause))
+	}
+	return changed
+}
+
+// chargeSample postpones the next sample for the one that has just ended. The caller holds mu.
+func (s *sampler) chargeSample(began time.Duration) {
+	s.cost = min(time.Since(s.epoch)-began, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
+	s.earliest = max(s.earliest, began-fastInterval) + sampleBackoff*s.cost      // cheap samples may come in bursts
 }
 
 // demand records that a policy reads the queues. It does not block.
@@ -86,8 +153,7 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 	if now >= s.earliest {
 		var followConns bool
 		changed, followConns = s.readLengths(now)
-		s.cost = min(time.Since(s.epoch)-now, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
-		s.earliest = max(s.earliest, now-fastInterval) + sampleBackoff*s.cost      // cheap samples may come in bursts
+		s.chargeSample(now)
 		s.needsTimer = !followConns || !s.seesConns.Load()
 	} else {
 		s.needsTimer = true // to make up for this sample
@@ -121,7 +187,9 @@ func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 			n = q.load()
 		}
 		length := int32(min(max(n, 0), math.MaxInt32))
-		q.length.meter.Sample(int(length), now)
+		if conns > 0 || length > 0 {
+			s.noteClient(now)
+		}
 		changed = q.length.Swap(length) != length || changed
 	}
 	return changed, followConns

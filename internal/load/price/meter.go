@@ -24,6 +24,8 @@ type Meter struct {
 	readAt  time.Duration // when Read was last called
 	served  uint64        // the count that it got then
 
+	total Waits // since the first call of Read
+
 	// These sums fade.
 	waited  float64 // the seconds that requests have waited
 	conns   float64 // the connections that have begun
@@ -32,7 +34,9 @@ type Meter struct {
 
 // Sample records that so many requests wait from now on.
 func (m *Meter) Sample(waiting int, now time.Duration) {
-	m.waited += float64(m.waiting) * (now - m.sampledAt).Seconds()
+	waited := float64(m.waiting) * (now - m.sampledAt).Seconds()
+	m.waited += waited
+	m.total.Waited += waited
 	m.waiting = waiting
 	m.sampledAt = now
 }
@@ -49,10 +53,13 @@ func (m *Meter) Read(served uint64, now time.Duration) (rate float64, meanWait t
 	if !m.wasRead {
 		m.wasRead = true
 		m.waited = 0
+		m.total = Waits{}
 		return 0, 0
 	}
 	m.conns += begun
 	m.seconds += elapsed
+	m.total.Conns += begun
+	m.total.Seconds += elapsed
 
 	// The rate rises at once, or a crowd for which there is room would look like a queue.
 	meanRate := m.conns / max(m.seconds, minRateSpan.Seconds())
@@ -68,3 +75,6 @@ func (m *Meter) Read(served uint64, now time.Duration) (rate float64, meanWait t
 	m.seconds *= fade
 	return rate, meanWait
 }
+
+// Total returns all that the Meter has measured. Call it right after Read.
+func (m *Meter) Total() Waits { return m.total }

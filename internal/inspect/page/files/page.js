@@ -1,7 +1,7 @@
 // The dashboard polls the cluster every two seconds, and shows its state.
 import {connections, drain, isDraining, isReporting, request, total} from './api.js'
 import {createPlot} from './plots.js'
-import {ago, clock, describeExclusions, describeFlow, isKnown, listProblems, make, mergeEvents, micros, number, plural, renderForecast, sentence} from './words.js'
+import {ago, clock, describeExclusions, describeFlow, isKnown, listProblems, make, mergeEvents, millis, number, plural, renderForecast, sentence} from './words.js'
 
 const $ = selector => document.querySelector(selector)
 const rows = new Map() // of hosts, by ID
@@ -27,7 +27,7 @@ function createRow(id) {
   const part = name => make('div', {className: name})
   const r = {
     item: make('li', {className: 'row'}), name: make('button', {className: 'name', ariaExpanded: 'false'}), state: make('span', {className: 'state'}),
-    connections: part('connections'), choices: part('choices'), stop: make('p', {className: 'stop'}), more: part('more'),
+    connections: part('connections'), wait: part('wait'), stop: make('p', {className: 'stop'}), more: part('more'),
     now: make('output', {}), took: make('output', {}), dialled: createBar('dialled'), served: createBar('served'), why: make('ul', {className: 'why'}),
   }
   r.more.hidden = true
@@ -38,12 +38,12 @@ function createRow(id) {
   r.change = make('button', {onclick: () => confirmDrain(id)})
   r.details = part('details')
   r.more.append(r.details, r.change)
-  r.item.append(make('h3', {}, r.name, r.state), make('div', {className: 'shares'}, r.dialled, r.served), r.connections, r.choices, r.stop, r.why, r.more)
+  r.item.append(make('h3', {}, r.name, r.state), make('div', {className: 'shares'}, r.dialled, r.served), r.connections, r.wait, r.stop, r.why, r.more)
   $('#rows').append(r.item)
   r.connections.append(part('plot'), r.now)
-  r.choices.append(part('plot'), r.took)
+  r.wait.append(part('plot'), r.took)
   r.line = createPlot(r.connections.firstChild, selectStep, false) // a gap is a time when the host was unreachable
-  r.time = createPlot(r.choices.firstChild, selectStep, true)
+  r.time = createPlot(r.wait.firstChild, selectStep, true)
   return r
 }
 
@@ -59,7 +59,8 @@ function renderHosts() {
     setText(r.state, h.state === 'up' ? h.addr : h.state)
     const why = describeExclusions(cluster, h)
     if (r.why.textContent !== why.map(x => x.text).join('')) r.why.replaceChildren(...why.map(x => make('li', {className: x.fault ? 'fault' : ''}, x.text)))
-    setText(r.stop, !isReporting(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: ${number(h.would_break)} would break` : 'No: ' + h.why)
+    setText(r.stop, !isReporting(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: ${number(h.would_break)} would break` : 'No')
+    r.stop.title = sentence(h.why)
     const on = !isDraining(h)
     setText(r.change, on ? 'Drain…' : 'Take connections again…')
     r.change.hidden = !cluster.changeable
@@ -76,6 +77,7 @@ function renderDetails(h) {
     make('div', {className: 'wide', tabIndex: 0, role: 'group', ariaLabel: 'Services of ' + h.id}, make('table', {}, make('thead', {}, make('tr', {}, ...heads.map(x => make('th', {scope: 'col'}, x)))), make('tbody', {}, ...services)),
       ...Object.entries(h.services).flatMap(([name, s]) => renderForecast(name, s.forecast))),
     make('p', {}, `${h.addr}${h.version && `, version ${h.version}, running for ${ago(h.since)}`}.${paths.length ? ' It reaches ' + paths.join('; ') + '.' : ''}`),
+    make('p', {}, h.may_stop ? 'It may be stopped.' : `It should not be switched off now: ${h.why}.`),
   ]
 }
 
@@ -83,7 +85,7 @@ function renderDetails(h) {
 function renderPlots() {
   const all = Object.values(history.hosts)
   const times = all[0].connections.map((_, i) => history.start / 1000 + i * history.step_seconds)
-  for (const [series, plot, label, write] of [['connections', 'line', '#most', number], ['decision_us', 'time', '#longest', micros]]) {
+  for (const [series, plot, label, write] of [['connections', 'line', '#most', number], ['mean_wait_seconds', 'time', '#longest', millis]]) {
     const each = times.map((_, i) => all.map(h => h[series][i]).filter(isKnown))
     const low = each.map(v => v.length ? Math.min(...v) : null), high = each.map(v => v.length ? Math.max(...v) : null)
     const top = Math.max(...high.filter(isKnown), 0)
@@ -117,7 +119,7 @@ function renderFigures() {
   for (const [id, r] of rows) {
     const h = history.hosts[id], now = cluster.hosts.find(h => h.id === id)
     setText(r.now, number(picked !== null ? h?.connections[picked] : isReporting(now) ? connections(now) : null))
-    setText(r.took, micros(picked === null ? h?.decision_us.findLast(isKnown) : h?.decision_us[picked]))
+    setText(r.took, millis(picked === null ? h?.mean_wait_seconds.slice(-2).findLast(isKnown) : h?.mean_wait_seconds[picked]))
   }
 }
 

@@ -15,8 +15,8 @@ export const isKnown = n => n !== null && n !== undefined
 export const number = n => isKnown(n) ? whole.format(n) : '–'
 export const plural = (n, one, many = one + 's') => `${number(n)} ${n === 1 ? one : many}`
 
-// micros formats a time in µs with two significant digits.
-export const micros = n => !isKnown(n) ? '–' : n < 1000 ? `${n < 10 ? n.toFixed(1) : number(n)} µs` : `${(n / 1000).toFixed(1)} ms`
+// millis formats a time that is given in seconds.
+export const millis = n => !isKnown(n) ? '–' : n >= 1 ? `${n.toFixed(1)} s` : `${Math.round(1000 * n)} ms`
 
 // sentence makes a sentence from a phrase of the router's API.
 export const sentence = text => text && text[0].toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? '' : '.')

@@ -1,0 +1,106 @@
+package doctor
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/inspect/status"
+)
+
+const (
+	// minJudged is how many connections a host must have had for its mean wait to count.
+	minJudged = 20
+	// clearFactor is how many times as long as at a peer, with the price, clients must wait. Equal hosts differ by less.
+	clearFactor = 1.5
+	// minGain is the least gain that people would notice.
+	minGain = 5 * time.Millisecond
+)
+
+// A dryRunHost is a host that serves a service with the policy stay.
+type dryRunHost struct {
+	id string
+	status.DryRun
+}
+
+// JudgeDryRuns says for each service with the policy stay whether balancing would help. described has the hosts'
+// descriptions, by ID.
+func JudgeDryRuns(described map[string]Description) []Finding {
+	byService := make(map[string][]dryRunHost)
+	for _, id := range slices.Sorted(maps.Keys(described)) {
+		for service, run := range described[id].DryRuns {
+			byService[service] = append(byService[service], dryRunHost{id, run})
+		}
+	}
+	var f findings
+	for _, service := range slices.Sorted(maps.Keys(byService)) {
+		f.add("dry run", "", "note", fmt.Sprintf("service %s: %s", service, judgeDryRun(byService[service])))
+	}
+	return f.list
+}
+
+// judgeDryRun returns the verdict about one service.
+func judgeDryRun(hosts []dryRunHost) string {
+	if len(hosts) == 1 {
+		return fmt.Sprintf("only %s serves it with the policy stay, so there is nothing to compare", hosts[0].id)
+	}
+	var judged []dryRunHost
+	var quiet []string
+	var means []float64
+	for _, h := range hosts {
+		switch {
+		case !h.HasWaits:
+			return "no waits are measured for UDP, so compare the hosts' OPEN in \"carom status\""
+		case h.Waits.Conns < minJudged:
+			quiet = append(quiet, h.id)
+		default:
+			judged = append(judged, h)
+			means = append(means, h.Waits.Mean())
+		}
+	}
+
+	period := describePeriod(hosts)
+	if from, to, found := findBestRedirect(judged); found {
+		return fmt.Sprintf("balancing would help: %s, clients waited %s at %s and %s at %s, and a redirect costs %s: remove \"policy: stay\", and reload",
+			period, status.FormatWait(from.Waits.Mean()), from.id, status.FormatWait(to.Waits.Mean()), to.id, status.FormatWait(from.Prices[to.id].Seconds()))
+	}
+	if len(quiet) > 0 {
+		return fmt.Sprintf("too few clients to tell: %s, %s had fewer than %d connections: ask again when all hosts have had more", period, joinSome(quiet), minJudged)
+	}
+	return fmt.Sprintf("balancing would not help: %s, clients waited %s to %s, and no host's would clearly gain more than a redirect costs: ask again at the busiest time",
+		period, status.FormatWait(slices.Min(means)), status.FormatWait(slices.Max(means)))
+}
+
+// findBestRedirect returns the hosts between which a redirect would gain most, if any would clearly gain.
+func findBestRedirect(hosts []dryRunHost) (from, to dryRunHost, found bool) {
+	var best float64
+	for _, entry := range hosts {
+		for _, peer := range hosts {
+			here := entry.Waits.Mean()
+			there := peer.Waits.Mean() + entry.Prices[peer.id].Seconds()
+			byChance := 3 * math.Hypot(entry.Waits.StandardError(), peer.Waits.StandardError())
+			gain := here - there
+			isClear := here > clearFactor*there && gain > max(byChance, minGain.Seconds())
+			if isClear && gain > best {
+				best = gain
+				from, to = entry, peer
+			}
+		}
+	}
+	return from, to, best > 0
+}
+
+// describePeriod says which time the hosts have measured. Their dry runs may have begun at different times.
+func describePeriod(hosts []dryRunHost) string {
+	var spans []time.Duration
+	for _, h := range hosts {
+		spans = append(spans, time.Duration(math.Round(h.Waits.Seconds))*time.Second)
+	}
+	shortest, longest := slices.Min(spans), slices.Max(spans)
+	if longest-shortest > longest/10 {
+		return fmt.Sprintf("in the last %v to %v, depending on the host", shortest, longest)
+	}
+	return fmt.Sprintf("in the last %v", longest)
+}
