@@ -269,12 +269,12 @@ type Stop struct {
 func viewStop(s *status.Status) Stop {
 	served, forwarded := s.Conns.Served, s.Conns.Redirected
 	hasPeer := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
-	hasStandby := s.NoStandby.Why == ""
+	whyNeeded := whyClientsNeed(s)
 	// A host that has stopped redirecting has left DNS, probably for good, and nobody takes over from a retired host.
 	isLeaving := s.Drain.NoRedirects
 
 	view := Stop{WouldBreak: served}
-	if !hasStandby || isLeaving || s.ResetsAtStop {
+	if whyNeeded != "" || isLeaving || s.ResetsAtStop {
 		view.WouldBreak += forwarded
 	}
 	switch {
@@ -289,9 +289,9 @@ func viewStop(s *status.Status) Stop {
 	switch {
 	case !hasPeer:
 		view.Why = "no other host is up to take its connections"
-	case !hasStandby && !isLeaving: // even without connections, since clients go on dialling it
-		view.Why = fmt.Sprintf("it serves %s and forwards %d, and no peer can take over its address (%s); "+
-			"first remove it from DNS, and drain it with --keep", FormatConns(served), forwarded, s.NoStandby.Why)
+	case whyNeeded != "" && !isLeaving: // even without connections, since clients go on dialling it
+		view.Why = fmt.Sprintf("it serves %s and forwards %d, and %s; first remove it from DNS, and drain it with --keep",
+			FormatConns(served), forwarded, whyNeeded)
 	case view.Remaining != "":
 		view.Why = view.Remaining
 	default:
@@ -299,6 +299,22 @@ func viewStop(s *status.Status) Stop {
 		view.Why = "no connection needs it"
 	}
 	return view
+}
+
+// whyClientsNeed says why the clients that this host redirects would not get on without it, or returns "".
+func whyClientsNeed(s *status.Status) string {
+	if why := s.NoStandby.Why; why != "" {
+		return fmt.Sprintf("no peer can take over its address (%s)", why)
+	}
+	// A serving host sends such replies to the address's owner, and never to its standby.
+	for _, paths := range s.Paths {
+		for _, p := range paths {
+			if p.Mode == dpr.TunnelAndBack {
+				return "replies return through it, even after a takeover"
+			}
+		}
+	}
+	return ""
 }
 
 // FormatConns returns a number of connections with its noun.

@@ -190,6 +190,24 @@ func (l *Lab) DropSpoofed(h *Host) error {
 	return f.Flush()
 }
 
+// AllowSource exempts an IPv4 address from [Lab.DropSpoofed], as a cloud does when it has moved the address to the host.
+func (l *Lab) AllowSource(h *Host, a netip.Addr) error {
+	from, err := h.matchSwitchPort(expr.MetaKeyIIF)
+	if err != nil {
+		return err
+	}
+	conn, err := nftables.New(nftables.WithNetNSFd(int(l.segments.ns)))
+	if err != nil {
+		return err
+	}
+	conn.InsertRule(&nftables.Rule{
+		Table: &nftables.Table{Name: "guard", Family: nftables.TableFamilyBridge},
+		Chain: &nftables.Chain{Name: "sources"},
+		Exprs: slices.Concat(from, matchEthertype(unix.ETH_P_IP), matchAddress(12, expr.CmpOpEq, a.AsSlice()), verdict(expr.VerdictAccept, "")),
+	})
+	return conn.Flush()
+}
+
 // matchSwitchPort matches frames that enter or leave the switch at the host's eth0.
 func (h *Host) matchSwitchPort(key expr.MetaKey) ([]expr.Any, error) {
 	link, err := h.nl.LinkByName("eth0")
