@@ -43,6 +43,11 @@ func Summarize(list []Finding) (lines []string) {
 
 // includes reports whether the words of a finding differ from the problem's only in the names of its host and peer.
 func (p *problem) includes(f *Finding, words []string) bool {
+	// Two broken hosts are two problems, unlike two paths through one network.
+	blamesPeer := f.What == "eligibility" || f.Presence != ""
+	if blamesPeer && f.Peer != p.first.Peer {
+		return false
+	}
 	return slices.EqualFunc(p.words, words, func(ours, theirs string) bool {
 		namesHost := ours == p.first.Host && theirs == f.Host
 		namesPeer := ours == p.first.Peer && theirs == f.Peer
