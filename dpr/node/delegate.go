@@ -24,7 +24,7 @@ func (n *Node) Table() *loadinfo.Table { return &n.table }
 // host is that host's ID. Request and response are sent as JSON; response is a pointer, or nil if only success
 // matters. If the handler calls http.Error, the returned error contains its text. A request may arrive twice.
 // All calls to a host share two connections, and a tenth of a processor there; they never delay the node's own calls.
-// The response is only as trustworthy as the host that sent it.
+// Call refuses a response whose lists and maps would take more than 16 MiB of memory.
 //
 // Call is experimental: it may change in any release.
 func (n *Node) Call(ctx context.Context, host, path string, request, response any) error {

@@ -63,7 +63,7 @@ func TravelTime(roundTrip time.Duration) time.Duration { return 5 * roundTrip }
 // Call sends a request to a peer's Handler, by POST, and waits for the response, for at most 10 seconds. Both are
 // encoded as JSON. response is a pointer, or nil if only success matters. The text that a handler passes to
 // http.Error is in the returned error. Only status 404 differs: it means that the peer lacks the path, and the
-// error matches errors.ErrUnsupported.
+// error matches errors.ErrUnsupported. A response may take 16 MiB once it is decoded.
 //
 // A request may arrive twice, if a reused connection turns out to be dead. So calls must be idempotent. It may
 // also arrive after the deadline of ctx.
@@ -80,7 +80,7 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	case status != http.StatusOK:
 		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(string(payload[:min(len(payload), maxHeader)])))
 	case response != nil:
-		err = json.Unmarshal(payload, response)
+		err = decode(payload, response)
 	}
 	if err == nil {
 		return nil
@@ -202,11 +202,16 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Target, connected *at
 type CallFunc func(ctx context.Context, to Target, path string, request, response any) error
 
 // Handle makes f respond to the calls of a path. f gets the verified ID of the caller, and the text of its error
-// reaches the caller.
+// reaches the caller. A request may take 16 MiB once it is decoded.
 func Handle[Q, A any](mux *http.ServeMux, path string, f func(ctx context.Context, caller string, request Q) (A, error)) {
 	mux.HandleFunc("POST "+path, func(w http.ResponseWriter, r *http.Request) {
 		var q Q
-		if err := json.NewDecoder(r.Body).Decode(&q); err != nil {
+		var body bytes.Buffer
+		_, err := io.Copy(&body, r.Body)
+		if err == nil {
+			err = decode(body.Bytes(), &q)
+		}
+		if err != nil {
 			http.Error(w, "invalid request: "+err.Error(), http.StatusBadRequest)
 			return
 		}
