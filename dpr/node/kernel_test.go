@@ -163,7 +163,8 @@ func (l *routerDatapath) Run(ctx context.Context) error {
 	notifying.Go(func() { must(l.Flows.Run(ctx)) })
 	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
 		l.kernel.host.awaitThaw()
-		must(l.AdoptConnections(func(netip.Addr) bool { return false }))
+		_, err := l.AdoptConnections(func(netip.Addr) bool { return false })
+		must(err)
 	}
 	return nil
 }

@@ -84,10 +84,11 @@ func (d *Flows) Prepare(s datapath.State) {
 func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, time.Now()) }
 
 // AdoptConnections gives the engine the connections that have bypassed it, except those from this host's own
-// addresses.
-func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
+// addresses. It returns how many connections the host has, at any port.
+func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) (listed int, err error) {
 	var open []dpr.FlowKey
-	err := d.journal.slowPath.List(func(c dpr.FlowKey, closing bool) {
+	err = d.journal.slowPath.List(func(c dpr.FlowKey, closing bool) {
+		listed++
 		if !closing && !isOwn(c.Client.Addr()) {
 			open = append(open, c)
 		}
@@ -96,7 +97,7 @@ func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 		// It may have ended since, so the engine is to look it up soon. AddFlow ignores other ports.
 		d.Engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: c, State: flowstate.Unconfirmed}, time.Now())
 	}
-	return err
+	return listed, err
 }
 
 // adoptAnswered gives the engine the UDP flows that this host has answered, if the router has been away. The engine would
