@@ -56,7 +56,7 @@ type flowFacts struct {
 	timeout          time.Duration
 	// presumedOpen says that the serving host may have confirmed the flow.
 	presumedOpen bool
-	// abandoned says that nothing serves the flow any more.
+	// abandoned says that the entry has lost its purpose: its peer is gone, or the handshake that it watched is over.
 	abandoned bool
 	server    serverFacts
 }
@@ -108,6 +108,12 @@ func (f *flowFacts) nextAction() flowAction {
 		return queryFlow
 	}
 	return keepFlow
+}
+
+// isStaleHandshake reports whether a flow is over although its serving host still has a socket for it. A kernel keeps a
+// half-open socket a little longer than a minute, and the next query would come only after two.
+func (w *reviewSchedule) isStaleHandshake(socket flowstate.SocketState, idle time.Duration) bool {
+	return socket == flowstate.SocketOpening && idle >= max(w.timeout[flowstate.Embryonic], w.timeout[flowstate.Unconfirmed])
 }
 
 // retryPause returns the time between queries to a peer that owes a response.

@@ -211,19 +211,23 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 	p := v.peer(f.Peer)
 	now := time.Duration(e.lastTick.Load())
 	peerRemoved := f.Peer != 0 && p == nil
+	// A flow that this host serves is offloaded only so that the engine sees its handshake. After that, the Offload's
+	// own table of served flows follows its socket.
+	isWatchOver := f.Peer == 0 && f.State != flowstate.Embryonic
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
 		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
-		presumedOpen: true, abandoned: peerRemoved,
-	}
-	if f.State == flowstate.Embryonic {
-		// Its client may repeat the SYN for ever, and so is never idle. And ages are only to the second, but the
-		// repetition of a lost SYN must have had time to arrive.
-		facts.idle = f.Age
-		facts.age = max(f.Age-time.Second, 0)
+		presumedOpen: true, abandoned: peerRemoved || isWatchOver,
 	}
 	if p != nil {
 		facts.server = p.facts(e.canQuery(p.id), now)
+	}
+	if f.State == flowstate.Embryonic {
+		// Ages are only to the second, but the repetition of a lost SYN must have had time to arrive.
+		facts.age = max(f.Age-time.Second, 0)
+		if !facts.server.canQuery || facts.server.isUnresponsive() {
+			facts.idle = f.Age // no response will end it, and its client may repeat the SYN for ever
+		}
 	}
 	switch facts.nextAction() {
 	case expireFlow:

@@ -79,10 +79,12 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 	facts := e.countRound(entry)
 	p := v.peer(hostOf(entry))
 	switch {
-	case p != nil: // the flows of a peer that is gone stay, so that their packets get a reset
+	case p != nil:
 		facts.server = p.facts(e.canQuery(p.id), now)
 	case entry.Peer() == 0:
 		facts.server = serverFacts{canQuery: e.canQuery(0), sinceRecovery: forever}
+	default: // the flows of a peer that is gone stay until they time out, so that their packets get a reset
+		facts.server = serverFacts{sinceRecovery: forever}
 	}
 	mayHaveSocket := reviewInterval(facts.state) != 0 && !hasFlags(entry, flagSocketGone)
 	responseWouldArrive := p == nil || v.canFind(&entry.Key)
@@ -260,7 +262,7 @@ func (e control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now 
 		return
 	}
 	p.recordResponse(time.Duration(e.lastTick.Load()))
-	if socket == flowstate.SocketGone { // even if the service was removed: no timeout ends an offloaded flow
+	if e.endsOffloadedFlow(q, socket) { // even if the service was removed: no timeout ends an offloaded flow
 		e.store.Delete(&FlowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
 	}
 	if key, service := v.keyOf(TCP, q.FlowKey); service != nil {
@@ -271,4 +273,13 @@ func (e control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now 
 			e.applySocketState(v, shard, entry, socket, e.millis(now))
 		}
 	}
+}
+
+// endsOffloadedFlow reports whether a response ends its flow, if that is offloaded.
+func (e *Engine) endsOffloadedFlow(q *FlowQuery, socket flowstate.SocketState) bool {
+	if socket != flowstate.SocketOpening {
+		return socket == flowstate.SocketGone
+	}
+	f := FlowRecord{Proto: TCP, FlowKey: q.FlowKey}
+	return e.store.Find(&f) && e.schedule.Load().isStaleHandshake(socket, f.Idle)
 }

@@ -375,7 +375,7 @@ func newFlowHistory(t *testing.T, s *diffHost, family int, usesBPF bool) *flowHi
 		f.host = s.newBPFHost(t, laterChoice).engineHost
 		f.served = s.Datapath
 	} else {
-		f.host = s.newEngineHost(t, nil, laterChoice)
+		f.host = s.newEngineHost(t, dpr.Options{}, laterChoice)
 		f.served = &datapath.EngineOnly{Engine: f.host.Engine}
 	}
 	t.Cleanup(func() { require.NoError(t, f.host.Close()) })
@@ -465,18 +465,22 @@ func (f *flowHistory) sync(record dpr.FlowRecord) {
 // wait lets time pass, and the engine and the datapath do their periodic work.
 func (f *flowHistory) wait(d time.Duration) {
 	const step = 2500 * time.Millisecond
-	s := f.host.diff
 	for ; d > 0; d -= step {
-		f.host.now = f.host.now.Add(step)
-		if f.usesBPF {
-			last := s.router.ticks()
-			s.router.origin += uint64(step)
-			s.Heartbeat()
-			_, err := s.sweep(s.progs.nat, f.start, last, s.router.ticks())
-			require.NoError(f.t, err)
-		}
-		f.host.Tick(f.host.now)
+		f.host.advance(f.t, step, f.usesBPF, f.start)
 	}
+}
+
+// advance moves the clocks on, and does the periodic work once. start is the tick at which the router has started.
+func (h *engineHost) advance(t *testing.T, d time.Duration, usesBPF bool, start uint32) {
+	h.now = h.now.Add(d)
+	if s := h.diff; usesBPF {
+		last := s.router.ticks()
+		s.router.origin += uint64(d)
+		s.Heartbeat()
+		_, err := s.sweep(s.progs.nat, start, last, s.router.ticks())
+		require.NoError(t, err)
+	}
+	h.Tick(h.now)
 }
 
 // freeze lets time pass without the router's periodic work, and calls atEnd before that goes on.

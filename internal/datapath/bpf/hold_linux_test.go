@@ -304,7 +304,7 @@ func setNeighbour(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
 	k := newDiffHost(t, 0, useStubs)
-	h := k.newEngineHost(t, k.flows, 0)
+	h := k.newEngineHost(t, dpr.Options{Offload: k.flows}, 0)
 	defer h.Close()
 	s := k.addrsOf(0)
 	first, second := h.Control().PeerID(peerNames[l2Peer]), h.Control().PeerID(peerNames[tunnelPeer])

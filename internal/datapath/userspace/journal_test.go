@@ -113,6 +113,17 @@ func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
 	}
 }
 
+// A router stops while it watches a handshake of its own host. The connection goes on in the kernel.
+func TestWatchIsNotInherited(t *testing.T) {
+	tuple := dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80")}
+	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+	require.True(t, newJournal(kernel, nil, nil).Claim(dpr.FlowRecord{Proto: dpr.TCP, FlowKey: tuple, Inner: tuple}))
+	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{40000: true}})
+	require.NoError(t, next.load(time.Now()))
+	require.Empty(t, kernel.has)
+	require.Zero(t, next.countPending())
+}
+
 // refusingTuples is a kernel that has room for one tuple.
 type refusingTuples struct{ *countingTuples }
 
