@@ -163,8 +163,7 @@ type offload interface {
 	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
 	// Flows (not promised) iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
-	// engine until their hosts are known to this one. The Idle of a UDP flow leaves out the time before an engine was last
-	// away, in which the Offload may have had no clock.
+	// engine until their hosts are known to this one.
 	Flows() iter.Seq[FlowRecord]
 	// Delete (not promised) removes a flow, unless a new one has begun on its ports.
 	Delete(f *FlowRecord)

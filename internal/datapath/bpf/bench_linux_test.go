@@ -43,7 +43,7 @@ func BenchmarkCapture(b *testing.B) {
 				defer d.close()
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}, nil))
 				var router routerState
-				require.NoError(b, router.open(d.objects.RouterState))
+				require.NoError(b, router.open(&d.objects))
 				router.origin += uint64(time.Hour) // more than the benchmark takes
 				router.writeHeartbeat()
 				_, each, err := d.objects.Ingress.Benchmark(ackFrame(bench.sport, bench.dport), b.N, nil)

@@ -247,6 +247,7 @@ const (
 	datapathProgFromEngine    = "from_engine"
 	datapathProgIngress       = "ingress"
 	datapathProgNatExpire     = "nat_expire"
+	datapathProgReadClock     = "read_clock"
 	datapathProgToEngine      = "to_engine"
 	datapathVarFirstProbePort = "first_probe_port"
 	datapathVarMaxAssuredUdp  = "max_assured_udp"
@@ -308,6 +309,7 @@ type datapathProgramSpecs struct {
 	FromEngine *ebpf.ProgramSpec `ebpf:"from_engine"`
 	Ingress    *ebpf.ProgramSpec `ebpf:"ingress"`
 	NatExpire  *ebpf.ProgramSpec `ebpf:"nat_expire"`
+	ReadClock  *ebpf.ProgramSpec `ebpf:"read_clock"`
 	ToEngine   *ebpf.ProgramSpec `ebpf:"to_engine"`
 }
 
@@ -460,6 +462,7 @@ type datapathPrograms struct {
 	FromEngine *ebpf.Program `ebpf:"from_engine"`
 	Ingress    *ebpf.Program `ebpf:"ingress"`
 	NatExpire  *ebpf.Program `ebpf:"nat_expire"`
+	ReadClock  *ebpf.Program `ebpf:"read_clock"`
 	ToEngine   *ebpf.Program `ebpf:"to_engine"`
 }
 
@@ -469,6 +472,7 @@ func (p *datapathPrograms) Close() error {
 		p.FromEngine,
 		p.Ingress,
 		p.NatExpire,
+		p.ReadClock,
 		p.ToEngine,
 	)
 }

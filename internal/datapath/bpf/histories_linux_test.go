@@ -80,6 +80,14 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.wait(10 * time.Second)
 		f.requireServed(flowstate.UDPFlow)
 	},
+	"a frozen router renews no flow": func(f *flowHistory) {
+		f.begin(l2Peer, 2)
+		f.redirectHere(2)
+		f.freeze(pastUDP, func() {})
+		f.wait(time.Second)
+		f.requireServed()
+		f.requireHost(laterChoice)
+	},
 
 	"a served flow lives as long as on its entry host": func(f *flowHistory) {
 		f.redirectHere(1)
@@ -308,6 +316,33 @@ func TestUDPHistories(t *testing.T) {
 	}
 }
 
+// The next router must know which UDP flows have sent while there was none.
+func TestDatagramsAreDatedWithoutHeartbeats(t *testing.T) {
+	t.Parallel()
+	s := newDiffHost(t, 0)
+	f := newFlowHistory(t, s, 0, true)
+	f.begin(l2Peer, 1)
+	f.redirectHere(1)
+	s.router.shared.Heartbeat = 0
+	began, err := readClock(s.progs.objects.ReadClock)
+	require.NoError(t, err)
+	now := uint32(began / uint64(tick))
+
+	f.requireHost(l2Peer)
+	redirected := keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: f.client, Frontend: f.own}})
+	require.GreaterOrEqual(t, lookUp[datapathFlow](t, s.progs.objects.Flows, &redirected).LastSeen, now)
+
+	served := keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: f.client, Frontend: f.foreign}})
+	for _, send := range []func(int){f.redirectHere, f.reply} {
+		inner, e, _ := s.progs.nat.find(&served)
+		e.LastSeen = 0
+		require.NoError(t, s.progs.nat.entries.Put(&inner, &e))
+		send(1)
+		_, e, _ = s.progs.nat.find(&served)
+		require.GreaterOrEqual(t, e.LastSeen, now)
+	}
+}
+
 // Both datapaths tell by the same rule whether a reply in a handshake stems from an earlier connection. If it does, the
 // engine must not repeat the SYN before the client has.
 func TestRepliesOfEarlierConnections(t *testing.T) {
@@ -488,6 +523,7 @@ func (f *flowHistory) freeze(d time.Duration, atEnd func()) {
 	f.host.now = f.host.now.Add(d)
 	if f.usesBPF {
 		f.host.diff.router.origin += uint64(d)
+		f.host.diff.Heartbeat() // it stands for the kernel's clock, which a test cannot move
 	}
 	atEnd()
 }

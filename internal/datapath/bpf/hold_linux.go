@@ -14,10 +14,7 @@ import (
 // setEndpoints sets the services, and the holds at their addresses, rounded down to a tick. A hold ends by itself,
 // even without this process.
 func (dp *Datapath) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
-	now, err := monotonic()
-	if err != nil {
-		return err
-	}
+	now := dp.router.now()
 	deadlines := make(map[datapathAddr]uint32, len(holds))
 	for a, end := range holds {
 		until := uint32(0)

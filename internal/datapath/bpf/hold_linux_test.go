@@ -50,7 +50,9 @@ func TestHold(t *testing.T) {
 		require.Empty(t, k.TakeHeldFlows(all), "once is enough")
 		require.NoError(t, k.holdFor(all, 0))
 		passes("segment after the end", "pass, local")
+		k.router.origin -= uint64(heartbeatLead) // holds end by the kernel's clock
 		require.NoError(t, k.holdFor(all, 1))
+		k.router.origin += uint64(heartbeatLead)
 		passes("segment when time is up", "pass, local")
 
 		require.NoError(t, k.holdFor(all, time.Hour))

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"os/exec"
 	"regexp"
 	"runtime"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestHoldsOfServices(t *testing.T) {
@@ -60,8 +62,18 @@ func TestStatsAndClock(t *testing.T) {
 	}, got)
 
 	r.Heartbeat()
-	now, err := monotonic()
+	now, err := readClock(r.progs.objects.ReadClock)
 	require.NoError(t, err)
 	require.IsNonDecreasing(t, []uint64{r.router.origin, r.router.shared.Heartbeat, now})
 	require.Equal(t, datapathRouter{Heartbeat: r.router.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.progs.objects.RouterState, new(uint32)))
+}
+
+// After a container's restore, the process's clock differs from the programs'.
+func TestClockInTimeNamespace(t *testing.T) {
+	newSerialRig(t) // it skips what the child would skip
+	unshare := skip.Without(t, "unshare")
+	skip.Missing(t, exec.Command(unshare, "--time", "--fork", "true").Run())
+	out, err := exec.Command(unshare, "--time", "--fork", "--monotonic=600", os.Args[0], "-test.v", "-test.run=^TestStatsAndClock$").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Contains(t, string(out), "--- PASS")
 }

@@ -29,8 +29,10 @@ func withStubs(cfg Config) Config {
 func useStubs(cfg *Config) { *cfg = withStubs(*cfg) }
 
 func stubPrograms(spec *ebpf.CollectionSpec) {
-	for _, p := range spec.Programs {
-		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
+	for name, p := range spec.Programs {
+		if name != datapathProgReadClock {
+			p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
+		}
 	}
 	for _, m := range spec.Maps {
 		m.Key, m.Value = nil, nil

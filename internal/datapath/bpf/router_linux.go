@@ -1,7 +1,7 @@
 package bpf
 
 import (
-	"errors"
+	"encoding/binary"
 	"fmt"
 	"os"
 	"runtime"
@@ -16,22 +16,18 @@ import (
 // A routerState is the map router_state, in shared memory: what this process tells the programs about itself.
 type routerState struct {
 	shared *datapathRouter
-	origin uint64 // the kernel's monotonic clock, in nanoseconds, at start
+	origin uint64 // the programs' clock, in nanoseconds, at start
 	start  time.Time
-
-	// lastBeat is the time of this process's last heartbeat, and steadySince that of the first one after the last gap.
-	lastBeat, steadySince atomic.Uint64
 }
 
-func (r *routerState) open(m *ebpf.Map) error {
-	page, err := unix.Mmap(m.FD(), 0, os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+func (r *routerState) open(objects *datapathObjects) error {
+	if err := r.setClock(objects.ReadClock); err != nil {
+		return err
+	}
+	page, err := unix.Mmap(objects.RouterState.FD(), 0, os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return fmt.Errorf("map the heartbeat: %w", err)
 	}
-	if r.origin, err = monotonic(); err != nil {
-		return errors.Join(err, unix.Munmap(page))
-	}
-	r.start = time.Now()
 	r.shared = (*datapathRouter)(unsafe.Pointer(&page[0]))
 	// A router may still send heartbeats while Close runs, so the memory is unmapped only when nobody
 	// can use it any more.
@@ -39,36 +35,33 @@ func (r *routerState) open(m *ebpf.Map) error {
 	return nil
 }
 
-// monotonic returns the kernel's monotonic time in nanoseconds.
-func monotonic() (uint64, error) {
-	var now unix.Timespec
-	err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now)
-	return uint64(now.Nano()), wrap(err, "monotonic clock")
-}
-
-// longestGap is the longest time between two heartbeats for which the programs' clock counts as running.
-const longestGap = 5 * time.Second
-
-// writeHeartbeat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
-func (r *routerState) writeHeartbeat() {
-	now := r.now()
-	atomic.StoreUint64(&r.shared.Heartbeat, now)
-	if time.Duration(now-r.lastBeat.Load()) > longestGap {
-		r.steadySince.Store(now)
+// setClock finds out how the programs' clock differs from Go's. Each reading is behind by the time that it took to get
+// here, so the highest of a few is the best.
+func (r *routerState) setClock(program *ebpf.Program) error {
+	const readings = 4
+	r.start = time.Now()
+	for range readings {
+		now, err := readClock(program)
+		if err != nil {
+			return err
+		}
+		r.origin = max(r.origin, now-uint64(time.Since(r.start)))
 	}
-	r.lastBeat.Store(now)
+	return nil
 }
 
-// steadyFor returns for how long heartbeats have come without a gap. They are the programs' clock. So a flow that seems
-// to have been idle for longer may have sent all the time, while the router was stopped or frozen.
-func (r *routerState) steadyFor() time.Duration {
-	last := r.lastBeat.Load() // first, since steadySince is stored first
-	now := r.now()
-	if time.Duration(now-last) > longestGap {
-		return 0
+// readClock runs the program read_clock, and returns the programs' clock in nanoseconds.
+func readClock(program *ebpf.Program) (uint64, error) {
+	const ethernetHeader, shortestFrame = 14, 60
+	frame := make([]byte, shortestFrame)
+	if _, err := program.Run(&ebpf.RunOptions{Data: frame, DataOut: frame}); err != nil {
+		return 0, fmt.Errorf("read the kernel's clock: %w", err)
 	}
-	return time.Duration(now - r.steadySince.Load())
+	return binary.NativeEndian.Uint64(frame[ethernetHeader:]), nil
 }
+
+// writeHeartbeat uses Go's clock, which needs no system call.
+func (r *routerState) writeHeartbeat() { atomic.StoreUint64(&r.shared.Heartbeat, r.now()) }
 
 // failOpen leaves SYNs to the kernel until a heartbeat that is later by d.
 func (r *routerState) failOpen(d time.Duration) {

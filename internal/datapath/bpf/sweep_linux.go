@@ -24,7 +24,7 @@ const (
 
 // runSweeper removes the entries of flows that are over, until ctx is done.
 func (dp *Datapath) runSweeper(ctx context.Context) {
-	// Without a router the programs have no clock, so idle times count from this one's start.
+	// Without a router the programs have no clock for TCP, so its idle times count from this one's start.
 	start := dp.router.ticks()
 	for last, pause := start, shortestPause; ; {
 		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), pause+cadence.Period)) {
@@ -49,7 +49,6 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
 	running, sinceLast, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, dp.timeouts.Load()
 	udp := flowstate.UDPTimeouts{New: timeouts.UDPNew, Flow: timeouts.UDP}
-	steadyFor := dp.router.steadyFor()
 	due = min(firstLookUp, udp.New, udp.Flow)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
@@ -59,9 +58,8 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 		switch {
 		case e.has(natUDP):
 			state, _ := e.state()
-			idle = min(idle, steadyFor)
 			var changesIn time.Duration
-			fate, changesIn = udp.Review(flowstate.UDPFacts{State: state, Idle: idle, Unreplied: e.isUnreplied()})
+			fate, changesIn = udp.Review(flowstate.UDPFacts{State: state, Idle: e.idle(now), Unreplied: e.isUnreplied()})
 			if fate != flowstate.Expire {
 				due = min(due, changesIn)
 			}

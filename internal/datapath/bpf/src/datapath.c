@@ -162,6 +162,16 @@ static __always_inline __u32 now_ticks(void)
 	return r ? r->heartbeat >> TICK_SHIFT : 0;
 }
 
+/* udp_ticks returns the time of a datagram. It reads the clock, since only silence ends a UDP flow, and the next
+ * router must know which flows were silent while no heartbeats came. It is never before now_ticks. */
+static __always_inline __u32 udp_ticks(void)
+{
+	const __u32 heartbeat = now_ticks();
+	const __s32 lag = (__u32)(bpf_ktime_get_ns() >> TICK_SHIFT) - heartbeat;
+
+	return lag > 0 ? heartbeat + lag : heartbeat;
+}
+
 /* is_syn tells whether a packet is the first of a connection. Servers ignore a SYN that has FIN or RST, too. */
 static __always_inline int is_syn(struct packet *p)
 {
@@ -237,8 +247,10 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
 }
 
 /* flow_track_datagram records a datagram of a flow of the map. The engine decides what follows from that. */
-static __always_inline void flow_track_datagram(struct packet *p, struct flow *f, __u32 now)
+static __always_inline void flow_track_datagram(struct packet *p, struct flow *f)
 {
+	const __u32 now = udp_ticks();
+
 	if (f->last_seen != now)
 		f->last_seen = now;
 	if (f->datagrams < SESSION_DATAGRAMS && has_own_header(p))
@@ -253,7 +265,7 @@ static __always_inline void flow_track_datagram(struct packet *p, struct flow *f
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
 {
 	if (p->flow.protocol == IPPROTO_UDP) {
-		flow_track_datagram(p, f, now);
+		flow_track_datagram(p, f);
 		return 1;
 	}
 	/* This SYN begins another connection on the same ports, unless it or the FIN was forged. */
@@ -956,7 +968,7 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	if (!f || f->peer != sender || decrement_ttl(skb, p))
 		return drop(STAT_UNSOLICITED);
 	if (p->flow.protocol == IPPROTO_UDP) {
-		flow_track_datagram(p, f, now_ticks());
+		flow_track_datagram(p, f);
 	} else if (f->state == FLOW_OPENING && is_from_earlier_connection(p, f)) {
 		/* The client will reset the earlier connection with this number. It is recorded now, as
 		 * flow_track_client would record that reset. */
@@ -1132,6 +1144,16 @@ SEC("tc")
 int to_engine(struct __sk_buff *skb)
 {
 	return bpf_redirect(tun_ifindex, 0);
+}
+
+/* read_clock writes the programs' clock into a packet. The router's process runs it with BPF_PROG_TEST_RUN, since
+ * its own clock differs if it is in a time namespace. */
+SEC("tc")
+int read_clock(struct __sk_buff *skb)
+{
+	__u64 now = bpf_ktime_get_ns();
+
+	return bpf_skb_store_bytes(skb, ETH_HLEN, &now, sizeof(now), 0);
 }
 
 /* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path

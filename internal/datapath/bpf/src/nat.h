@@ -484,10 +484,8 @@ static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum,
 	return is_closed(new) && !is_closed(old) ? NAT_QUEUE_SAFE : NAT_KEEP;
 }
 
-static __always_inline void nat_refresh(struct nat_entry *e)
+static __always_inline void nat_refresh(struct nat_entry *e, __u32 now)
 {
-	__u32 now = now_ticks();
-
 	if ((__s32)(now - e->last_seen) > 0)
 		e->last_seen = now;
 }
@@ -562,7 +560,7 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 	__u32 set = 0;
 	__u32 clear = 0;
 
-	nat_refresh(e);
+	nat_refresh(e, flags & NAT_UDP ? udp_ticks() : now_ticks());
 	if (flags & NAT_UDP) {
 		if (!replied)
 			sample_datagram(e->load_index, p->peer_frontend ? SAMPLE_REDIRECTED : 0);
@@ -620,7 +618,7 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 	__u32 clear = NAT_RESET | NAT_MAYBE_RESET;
 	enum nat_action action;
 
-	nat_refresh(e);
+	nat_refresh(e, flags & NAT_UDP ? udp_ticks() : now_ticks());
 	if (flags & NAT_UDP) {
 		sample_datagram(e->load_index, SAMPLE_ENDED);
 		if (e->replies < SESSION_DATAGRAMS)

@@ -28,7 +28,7 @@ static __always_inline int has_new_quic_id(struct __sk_buff *skb, struct packet 
 		return 0;
 	if (load_bytes(skb, start, &h, offsetof(typeof(h), id_len) + 1))
 		return 0;
-	now = now_ticks();
+	now = udp_ticks();
 	if (f->last_seen != now)
 		f->ids_shown = 0;
 	/* Only a long header says how long its ID is. An empty ID is recorded as 1, which is too short as well,
