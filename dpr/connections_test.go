@@ -129,6 +129,8 @@ func (s *fakeSteering) Update(f dpr.FlowRecord) {
 	s.Claim(f)
 }
 
+func (*fakeSteering) Renew(dpr.FlowKey, flowstate.State) {}
+
 func (s *fakeSteering) Release(f dpr.FlowRecord) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -177,8 +177,8 @@ type offload interface {
 // those that may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the
 // others. The engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
 //
-// All methods may be called from several goroutines at once, and must not call the engine. Release is called under a
-// lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
+// All methods may be called from several goroutines at once, and must not call the engine. Renew and Release are called
+// under a lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type steering interface {
 	// Claim (not promised) makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
 	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
@@ -186,6 +186,8 @@ type steering interface {
 	Claim(f FlowRecord) bool
 	// Update (not promised) records for the next engine that Relayed has changed for a claimed flow.
 	Update(f FlowRecord)
+	// Renew (not promised) records for the next engine that the timeout of a claimed UDP flow has begun anew.
+	Renew(outer FlowKey, state flowstate.State)
 	// Release (not promised) undoes Claim.
 	Release(f FlowRecord)
 	// HasConnection (not promised) reports whether this host has a TCP connection with the key. timeWait says whether one

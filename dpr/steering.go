@@ -30,6 +30,13 @@ func (e *Engine) claim(shard *flowtable.Shard, key *flowtable.Key, f FlowRecord)
 	return ok
 }
 
+// renewClaim tells the Steering that the timeout of an entry has begun anew, if it is that of a claimed UDP flow.
+func (e *Engine) renewClaim(entry *flowtable.Entry) {
+	if state := stateOf(entry); isUDP(state) && e.isClaimed(entry) {
+		e.cfg.Steering.Renew(e.view.Load().outerTuple(&entry.Key), state)
+	}
+}
+
 // claimOf converts an entry for the Steering. Its shard is locked.
 func (e *Engine) claimOf(entry *flowtable.Entry) FlowRecord {
 	return e.view.Load().claimOf(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
@@ -57,6 +64,7 @@ func (e control) ClaimAll() {
 		shard, entry := e.table.Find(&seen.Key)
 		if entry != nil && e.isClaimed(entry) {
 			e.claim(shard, &seen.Key, e.claimOf(entry)) // if that fails, nothing can save the flow
+			e.renewClaim(entry)
 		}
 		shard.Unlock()
 	}

@@ -97,16 +97,22 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replace
 	if f.Peer == 0 && !c.reserveTuple(&flow, f.Proto, inner) {
 		return false
 	}
+
+	// An entry has its idle time as whole rounds, and the time since the last. The table keeps its entries sorted by
+	// that time, and may shorten it.
+	round := e.schedule.Load().interval[f.State]
+	flow.backdated = uint32((f.Idle % round).Milliseconds())
 	entry = c.insertFlow(&flow)
 	if entry == nil {
 		return false
 	}
+	entry.SetRenewals(uint16(f.Idle / round))
 	isOpenConnection := f.Proto == TCP && f.State != flowstate.Closing
 	if f.Peer != 0 || isOpenConnection { // a UDP flow that is served here may be a mere query
 		c.view.countOpen(entry)
 	}
 	if f.Proto == UDP {
-		udpFlow{entry}.recordRequest(c.millis)
+		udpFlow{entry}.recordRequest(c.millis - uint32(f.Idle.Milliseconds()))
 	}
 	return true
 }

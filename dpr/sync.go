@@ -13,7 +13,7 @@ import (
 
 // AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
-// Relayed if the flow is translated. Of a UDP flow, also set Unreplied, and if a peer serves it,
+// Relayed if the flow is translated. Of a UDP flow, also set Idle and Unreplied, and if a peer serves it,
 // ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
 // there is no such service or peer, if another flow has the inner tuple, or if there is no room.
 func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
@@ -31,6 +31,11 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 		if formerHost, isBest = e.listings.add(f, e.clock(now)); !isBest {
 			return true
 		}
+	}
+	if f.State == flowstate.UDPFlow {
+		// A sync does not renew a flow. But replies through the tunnel may be keeping it, so they get time to come.
+		timeouts := e.schedule.Load().udp
+		f.Idle = max(f.Idle, min(f.ClientIdle, timeouts.Flow-timeouts.New))
 	}
 	guessingFor := e.firstGuess.age(e.clock(now))
 	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, guessingFor) }

@@ -25,7 +25,18 @@ func (t tracker) trackDatagram(shard *flowtable.Shard, entry *flowtable.Entry) {
 	if shard.FillsHalf(flowtable.Class(flowstate.UDPFlow)) {
 		state = stateOf(entry) // the other half is for TCP, so further UDP flows remain evictable
 	}
+	t.restartTimeout(shard, entry, state)
+}
+
+// restartTimeout begins the timeout of a UDP flow anew, in a state. A Steering hears of that about once a second.
+func (t tracker) restartTimeout(shard *flowtable.Shard, entry *flowtable.Entry, state flowstate.State) {
+	const second = 1000
+	was := entry.Status()
 	shard.Move(entry, flowtable.Class(state), t.millis)
+	isFirstInSecond := was.Renewals() > 0 || was.Touched()/second != entry.Touched()/second
+	if isFirstInSecond || was.Class() != entry.Class() {
+		t.engine.renewClaim(entry)
+	}
 }
 
 // countDatagram counts a request or a reply of a flow that this host serves, and decides whether the flow is load.

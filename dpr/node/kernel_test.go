@@ -99,7 +99,13 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 }
 
 // Answered implements userspace.TupleSet.
-func (k *kernel) Answered() ([]dpr.FlowKey, error) { return nil, nil } // it has no UDP
+func (k *kernel) Answered() (shortFlows, sessions steer.TimesLeft, err error) { return nil, nil, nil } // it has no UDP
+
+// Leases implements userspace.TupleSet.
+func (k *kernel) Leases() (steer.TimesLeft, error) { return nil, nil }
+
+// Renew implements userspace.TupleSet.
+func (k *kernel) Renew(dpr.FlowKey, flowstate.State) {}
 
 // HasListener implements userspace.Sockets.
 func (k *kernel) HasListener(dpr.FlowKey) bool { return false } // it has no firewall

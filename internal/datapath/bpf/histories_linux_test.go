@@ -164,6 +164,11 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.wait(beforeUDP)
 		f.requireHost(l2Peer)
 	},
+	"a sync renews no flow": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, ClientIdle: beforeUDP})
+		f.wait(pastUDP - beforeUDP)
+		f.requireHost(laterChoice)
+	},
 	"a sync adds a flow of one datagram, whose next one makes it last": func(f *flowHistory) {
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPNew})
 		f.requireHost(l2Peer)

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -49,6 +50,7 @@ const (
 	magic = "carom!"
 
 	addFlow, deleteFlow = 1, 2
+	renewNew, renewFlow = 3, 4
 )
 
 // A controlSocket sends control packets of one family. It is bound to the TUN, so those that no rule
@@ -148,6 +150,26 @@ const resizeTimeout = 200 * time.Millisecond
 // Delete undoes Add, at the same cost. The tuple need not be there.
 func (d *Device) Delete(t Tuple) { d.changeFlow(t, deleteFlow, 0) }
 
+// Renew gives a UDP flow a lease for the timeout of its state. A lease only tells the next router when the flow expires.
+// Delete of the client's tuple ends it. Renew makes one system call, and does not wait.
+func (d *Device) Renew(outer dpr.FlowKey, state flowstate.State) {
+	operation := byte(renewNew)
+	if state == flowstate.UDPFlow {
+		operation = renewFlow
+	}
+	d.changeFlow(Tuple{dpr.UDP, outer.Client, outer.Frontend}, operation, 0)
+}
+
+// Leases returns what is left of the leases, of this process or an earlier one. It may be called before Apply.
+func (d *Device) Leases() (TimesLeft, error) {
+	leases := TimesLeft{}
+	err := repeatDump(func() (int, error) {
+		err := d.listTimesLeft(leases, setLeases)
+		return len(leases), err
+	})
+	return leases, err
+}
+
 // All returns what was added, by this process or an earlier one. It may be called before Apply. Tables
 // that were loaded from a saved ruleset count as empty.
 func (d *Device) All() (map[Tuple]uint32, error) {
@@ -161,28 +183,40 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 
 // Answered returns the inner tuples of the UDP flows that this host's servers have lately answered, whether or not a
 // router was running. Nothing else in the kernel tells such a flow from a new one. It may be called before Apply.
-// Sessions come after all other flows.
-func (d *Device) Answered() (flows []dpr.FlowKey, _ error) {
+func (d *Device) Answered() (shortFlows, sessions TimesLeft, err error) {
+	shortFlows = TimesLeft{}
+	sessions = TimesLeft{}
+	err = errors.Join(d.listTimesLeft(shortFlows, listServed.shortFlows()), d.listTimesLeft(sessions, listServed.sessions()))
+	return shortFlows, sessions, err
+}
+
+// listTimesLeft adds the elements of a set to flows.
+func (d *Device) listTimesLeft(flows TimesLeft, set string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.released {
-		return nil, os.ErrClosed
+		return os.ErrClosed
 	}
-	for _, set := range listServed.sets() {
-		for _, f := range families {
-			state, err := f.inspectTable(d.nft)
-			if state == stamped {
-				err = errors.Join(err, f.listElements(d.nft, set, func(key, _ []byte) {
-					t := f.parseTuple(key)
-					flows = append(flows, dpr.FlowKey{Client: t.Src, Frontend: t.Dst})
-				}))
-			}
-			if err != nil {
-				return flows, fmt.Errorf("answered flows in table %s %s: %w", f.name, tableName, err)
-			}
+	for _, f := range families {
+		state, err := f.inspectTable(d.nft)
+		if state == stamped {
+			err = f.listElements(d.nft, set, func(key, attrs []byte) {
+				t := f.parseTuple(key)
+				flows[dpr.FlowKey{Client: t.Src, Frontend: t.Dst}] = timeLeft(attrs)
+			})
+		}
+		if err != nil {
+			return fmt.Errorf("UDP flows in table %s %s: %w", f.name, tableName, err)
 		}
 	}
-	return flows, nil
+	return nil
+}
+
+// timeLeft returns the time until an element of a set expires.
+func timeLeft(attrs []byte) time.Duration {
+	var millis [8]byte
+	copy(millis[:], findAttr(attrs, unix.NFTA_SET_ELEM_EXPIRATION))
+	return time.Duration(big.Uint64(millis[:])) * time.Millisecond
 }
 
 // LeftoverTuples returns what All would, in the network namespace of the calling thread and without a Device.
@@ -211,16 +245,26 @@ func listTuples(nft *conn) (map[Tuple]uint32, error) {
 // maxDumps limits how often a set is dumped while a router is changing it.
 const maxDumps = 4
 
-func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
-	values := map[digest]uint32{}
-	// The kernel resumes a listing by counting, so it skips elements if it sweeps or resizes a set meanwhile.
-	for known, round := -1, 0; known != len(values)+len(all) && round < maxDumps; round++ {
-		known = len(values) + len(all)
-		if err := f.listFlowsOnce(c, values, all); err != nil {
+// repeatDump repeats a dump until it finds nothing new. The kernel resumes a listing by counting, so it skips elements if
+// it sweeps or resizes a set meanwhile. dump returns how many elements all its calls have found.
+func repeatDump(dump func() (found int, err error)) error {
+	known := 0
+	for range maxDumps {
+		found, err := dump()
+		if err != nil || found == known {
 			return err
 		}
+		known = found
 	}
 	return nil
+}
+
+func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
+	values := map[digest]uint32{}
+	return repeatDump(func() (int, error) {
+		err := f.listFlowsOnce(c, values, all)
+		return len(values) + len(all), err
+	})
 }
 
 func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]uint32) error {

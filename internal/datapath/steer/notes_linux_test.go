@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"maps"
 	"net/netip"
 	"slices"
 	"testing"
@@ -43,13 +44,44 @@ func TestLookupsDoNotCrowdOutAnsweredSessions(t *testing.T) {
 		}
 		time.Sleep(2 * state.UDPTimeouts.New)
 
-		answered, err := r.Answered()
+		answered, answeredSessions, err := r.Answered()
 		require.NoError(t, err)
 		require.NotContains(t, answered, single)
 		require.Contains(t, answered, pairs[0], "the engine keeps a flow from its second datagram on")
-		require.NotSubset(t, answered, pairs, "the lookups have used up their room")
-		require.Contains(t, answered, sessions[0])
-		require.LessOrEqual(t, len(answered), maxFlows/2, "the next router has room for all")
+		require.NotSubset(t, slices.Collect(maps.Keys(answered)), pairs, "the lookups have used up their room")
+		require.Contains(t, answeredSessions, sessions[0])
+		require.LessOrEqual(t, len(answered)+len(answeredSessions), maxFlows/2, "the next router has room for all")
+	})
+}
+
+func TestLeases(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	state := defaultState()
+	state.UDPTimeouts = flowstate.UDPTimeouts{New: time.Hour, Flow: 5 * time.Hour}
+	require.NoError(t, r.Apply(state))
+	eachFamily(t, func(t *testing.T, a addrs) {
+		flow := dpr.FlowKey{Client: at(a.client, 1000), Frontend: at(a.own, 53)}
+		tuple := Tuple{dpr.UDP, flow.Client, flow.Frontend}
+		lease := func() time.Duration {
+			leases, err := r.Leases()
+			require.NoError(t, err)
+			return leases[flow].Round(time.Hour)
+		}
+		require.True(t, r.Add(tuple, 7))
+		r.Renew(flow, flowstate.UDPFlow)
+		require.Equal(t, state.UDPTimeouts.Flow, lease())
+		r.Renew(flow, flowstate.UDPNew)
+		require.Equal(t, state.UDPTimeouts.New, lease())
+		all, err := r.All()
+		require.NoError(t, err)
+		require.EqualValues(t, 7, all[tuple])
+
+		r.setHeartbeats(t, setAlive)
+		r.repeat(t, r.client, flow.Client, flow.Frontend, 1)
+		require.Equal(t, state.UDPTimeouts.Flow, lease(), "it has sent while no router ran")
+		r.Delete(tuple)
+		require.Zero(t, lease())
 	})
 }
 

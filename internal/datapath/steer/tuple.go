@@ -2,6 +2,7 @@ package steer
 
 import (
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -12,3 +13,6 @@ type Tuple struct {
 	Proto    dpr.Proto
 	Src, Dst netip.AddrPort
 }
+
+// TimesLeft says of some UDP flows after how much more silence they expire.
+type TimesLeft map[dpr.FlowKey]time.Duration

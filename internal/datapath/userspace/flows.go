@@ -3,6 +3,7 @@ package userspace
 import (
 	"cmp"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -18,7 +19,9 @@ type TupleSet interface {
 	Add(t steer.Tuple, value uint32) bool
 	Delete(steer.Tuple)
 	All() (map[steer.Tuple]uint32, error)
-	Answered() ([]dpr.FlowKey, error)
+	Renew(dpr.FlowKey, flowstate.State)
+	Leases() (steer.TimesLeft, error)
+	Answered() (shortFlows, sessions steer.TimesLeft, err error)
 }
 
 // Sockets are the kernel's TCP connections. *network.Sockets is one.
@@ -52,9 +55,9 @@ func (d *Flows) Load() error {
 	if err := d.journal.load(time.Now()); err != nil {
 		return err
 	}
-	answered, err := d.journal.kernel.Answered()
-	d.journal.markAnswered(answered)
-	d.hasInherited = len(answered) > 0 || d.journal.countPending() > 0
+	shortFlows, sessions, err := d.journal.kernel.Answered()
+	d.journal.markAnswered(shortFlows, sessions)
+	d.hasInherited = len(shortFlows)+len(sessions) > 0 || d.journal.countPending() > 0
 	d.wasAway.Store(true)
 	return err
 }
@@ -74,9 +77,10 @@ func (d *Flows) HasInheritedFlows() bool { return d.hasInherited }
 // Filter returns the kernel's device as the engine is to see it.
 func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{kernel, d} }
 
-// Prepare takes the holds and the peers of a state. Call it before the kernel gets that state.
+// Prepare takes the holds, the timeouts and the peers of a state. Call it before the kernel gets that state.
 func (d *Flows) Prepare(s datapath.State) {
 	d.journal.setHolds(s.Holds)
+	d.journal.setTimeouts(s.Timeouts)
 	d.journal.setPeers(s.Peers)
 }
 
@@ -107,17 +111,28 @@ func (d *Flows) adoptAnswered() {
 		return
 	}
 	d.wasAway.Store(false)
-	answered, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
-	// The kernel may list more flows than fit into UDP's share of the table. Sessions are at the end.
+	shortFlows, sessions, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
+	flows := slices.Concat(d.recordsOf(sessions), d.recordsOf(shortFlows))
+	// The kernel may list more flows than fit into UDP's share of the table.
 	room := d.Engine.Control().Usage()[flowcount.UDPFlows].Limit
-	answered = answered[max(len(answered)-room, 0):]
+	flows = flows[:min(len(flows), room)]
+	slices.SortFunc(flows, longestIdleFirst)
 	now := time.Now()
-	for _, f := range answered {
+	for _, f := range flows {
+		d.Engine.Control().AddFlow(f, now)
+	}
+}
+
+// recordsOf converts answered UDP flows for the engine.
+func (d *Flows) recordsOf(answered steer.TimesLeft) (flows []*dpr.FlowRecord) {
+	for f, left := range answered {
 		// A pending flow is translated, or has moved to a peer since. AddFlow leaves out such flows once they are restored.
 		if !d.journal.isPending(flowID{dpr.UDP, f}) {
-			d.Engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f, State: flowstate.UDPFlow}, now)
+			state, idle := d.journal.timeouts.Load().WithTimeLeft(left)
+			flows = append(flows, &dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f, State: state, Idle: idle})
 		}
 	}
+	return flows
 }
 
 // SocketStates implements datapath.Datapath.

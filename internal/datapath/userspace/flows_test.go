@@ -1,8 +1,11 @@
 package userspace
 
 import (
+	"maps"
 	"net/netip"
+	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -13,10 +16,14 @@ import (
 // answeringTuples is a kernel that has noted UDP flows.
 type answeringTuples struct {
 	*countingTuples
-	answered []dpr.FlowKey
+	shortFlows, sessions, leases steer.TimesLeft
 }
 
-func (a *answeringTuples) Answered() ([]dpr.FlowKey, error) { return a.answered, nil }
+func (a *answeringTuples) Answered() (shortFlows, sessions steer.TimesLeft, err error) {
+	return a.shortFlows, a.sessions, nil
+}
+
+func (a *answeringTuples) Leases() (steer.TimesLeft, error) { return a.leases, nil }
 
 func TestInheritingOneFlowMoreThanFits(t *testing.T) {
 	const maxFlows = 16
@@ -38,15 +45,18 @@ func TestInheritingOneFlowMoreThanFits(t *testing.T) {
 		return flows
 	}
 	kernel := &answeringTuples{countingTuples: &countingTuples{has: map[steer.Tuple]uint32{}}}
-	for i := range uint16(maxFlows/2 + 1) {
-		kernel.answered = append(kernel.answered, flow(i))
+	kernel.shortFlows = steer.TimesLeft{flow(0): time.Minute}
+	kernel.sessions = steer.TimesLeft{}
+	for i := range uint16(maxFlows / 2) {
+		kernel.sessions[flow(1+i)] = time.Minute
 	}
-	require.ElementsMatch(t, kernel.answered[1:], inherit(kernel), "flows that need no router get only UDP's share")
+	require.ElementsMatch(t, slices.Collect(maps.Keys(kernel.sessions)), inherit(kernel), "flows that need no router get only UDP's share")
 
-	kernel.answered = nil
+	kernel = &answeringTuples{countingTuples: kernel.countingTuples, leases: steer.TimesLeft{}}
 	earlier := newJournal(kernel, nil, nil)
 	for i := range uint16(maxFlows + 1) {
 		require.True(t, earlier.Claim(dpr.FlowRecord{Proto: dpr.UDP, FlowKey: flow(i), Inner: flow(100 + i)}))
+		kernel.leases[flow(i)] = time.Minute
 	}
 	require.Len(t, inherit(kernel), maxFlows+1, "no translated flow is lost")
 }

@@ -62,3 +62,12 @@ func (t UDPTimeouts) Review(f UDPFacts) (_ Fate, changesIn time.Duration) {
 	}
 	return Keep, min(t.New, timeout) - f.Idle
 }
+
+// WithTimeLeft returns the state and the idle time of a flow that expires after some more silence. That is all that
+// the kernel's sets tell the next router. A flow near its end passes for a new one, until its next datagram.
+func (t UDPTimeouts) WithTimeLeft(left time.Duration) (_ State, idle time.Duration) {
+	if left <= t.New {
+		return UDPNew, t.New - left
+	}
+	return UDPFlow, max(t.Flow-left, 0)
+}

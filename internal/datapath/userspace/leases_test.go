@@ -1,0 +1,127 @@
+package userspace
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+)
+
+var (
+	udpClient    = netip.MustParseAddrPort("203.0.113.1:4000")
+	ownFrontend  = netip.MustParseAddrPort("192.0.2.1:53")
+	peerFrontend = netip.MustParseAddrPort("192.0.2.2:53")
+	udpTimeouts  = dpr.Timeouts{}.WithDefaults()
+)
+
+// An expiringSet has the times at which its flows expire.
+type expiringSet map[dpr.FlowKey]time.Time
+
+func (s expiringSet) list() steer.TimesLeft {
+	flows := steer.TimesLeft{}
+	for f, end := range s {
+		if left := time.Until(end); left > 0 {
+			flows[f] = left
+		}
+	}
+	return flows
+}
+
+// A restartingHost is a kernel, and the last of its routers.
+type restartingHost struct {
+	countingTuples
+	leases, answered expiringSet
+	engine           *dpr.Engine
+}
+
+func (h *restartingHost) Leases() (steer.TimesLeft, error) { return h.leases.list(), nil }
+func (h *restartingHost) Answered() (shortFlows, sessions steer.TimesLeft, err error) {
+	return nil, h.answered.list(), nil
+}
+
+func (h *restartingHost) Renew(f dpr.FlowKey, state flowstate.State) {
+	h.leases[f] = time.Now().Add(udpTimeouts.UDPNew)
+	if state == flowstate.UDPFlow {
+		h.leases[f] = time.Now().Add(udpTimeouts.UDP)
+	}
+}
+
+func (h *restartingHost) startRouter(t *testing.T) {
+	flows := NewFlows(h, socketsAt{}, socketsAt{})
+	require.NoError(t, flows.Load())
+	service := dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{ownFrontend.Addr()}}
+	engine, err := flows.NewEngine(dpr.Config{Services: []dpr.Service{service}, MaxFlows: 64})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, engine.Close()) })
+	peers := []dpr.Peer{{
+		Name: "b", Node: netip.AddrPortFrom(peerFrontend.Addr(), 6080), Addrs: []netip.Addr{peerFrontend.Addr()}, Mode: dpr.L2, MTU: 1500,
+		Counterparts: []dpr.Counterpart{{Service: service.Name, Frontend: peerFrontend.Addr(), Local: ownFrontend.Addr()}},
+	}}
+	require.NoError(t, engine.Control().SetPeers(peers))
+	flows.Prepare(datapath.State{Peers: peers})
+	flows.Restore(peers)
+	flows.adoptAnswered()
+	h.engine = engine
+}
+
+func (h *restartingHost) send(from, to netip.AddrPort) {
+	b := dprtest.UDP(from, to, dprtest.Options{})
+	h.engine.Process([]dpr.Packet{{Buf: b, Len: len(b)}}, time.Now())
+}
+
+func TestRestartsRenewNoUDPFlow(t *testing.T) {
+	dialledHere := dpr.FlowKey{Client: udpClient, Frontend: ownFrontend}
+	for name, tt := range map[string]struct {
+		begin func(h *restartingHost)
+		life  time.Duration
+	}{
+		"one datagram from a peer": {func(h *restartingHost) { h.send(udpClient, peerFrontend) }, udpTimeouts.UDPNew},
+		"two at once": {func(h *restartingHost) {
+			h.send(udpClient, peerFrontend)
+			h.send(udpClient, peerFrontend)
+		}, udpTimeouts.UDP},
+		"a late reply": {func(h *restartingHost) {
+			h.send(udpClient, peerFrontend)
+			time.Sleep(20 * time.Second)
+			h.send(ownFrontend, udpClient)
+		}, udpTimeouts.UDPNew},
+		"redirected to a peer": {func(h *restartingHost) {
+			e := h.engine.Control()
+			e.AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dialledHere, State: flowstate.UDPFlow, Peer: e.PeerID("b")}, time.Now())
+			time.Sleep(20 * time.Second)
+			h.send(udpClient, ownFrontend)
+		}, udpTimeouts.UDP},
+		"answered here": {func(h *restartingHost) { h.answered[dialledHere] = time.Now().Add(udpTimeouts.UDP) }, udpTimeouts.UDP},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for _, restartEvery := range []int{13, 200} { // seconds
+				synctest.Test(t, func(t *testing.T) {
+					h := &restartingHost{leases: expiringSet{}, answered: expiringSet{}}
+					h.has = map[steer.Tuple]uint32{}
+					h.startRouter(t)
+					tt.begin(h)
+					for second := range int(tt.life.Seconds()) {
+						if second%restartEvery == 0 {
+							h.startRouter(t)
+						}
+						require.Len(t, slices.Collect(h.engine.Flows()), 1, "after %d s", second)
+						time.Sleep(time.Second)
+						h.engine.Tick(time.Now())
+					}
+					require.Empty(t, slices.Collect(h.engine.Flows()))
+					h.startRouter(t)
+					require.Empty(t, h.has)
+				})
+			}
+		})
+	}
+}
