@@ -31,7 +31,7 @@ import (
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
-// FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and responses.
+// FuzzMember lets a member with bugs and wrong settings send arbitrary reports, requests and responses.
 // The host must keep running. If no peer may claim an address, the host must never end its connections,
 // proxy it, or accept its packets.
 func FuzzMember(f *testing.F) {

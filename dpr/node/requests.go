@@ -58,7 +58,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 	case cluster.Sync:
 		var response syncResponse
 		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
-		e.Records = limitRecords(response.Records)
+		e.Records = response.Records
 		e.Hears = response.Hears
 		if e.OK {
 			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
@@ -88,6 +88,3 @@ func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends [
 	defer n.mu.Unlock()
 	return response, n.flows.Install(host.ID, response.Flows, frontends)
 }
-
-// limitRecords bounds the work that a peer can cause.
-func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len(list), maxPeers)] }

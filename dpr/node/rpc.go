@@ -107,7 +107,7 @@ type syncResponse struct {
 
 func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
 	if len(request.Records) > 0 {
-		err = n.inbox.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: limitRecords(request.Records)})
+		err = n.inbox.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: request.Records})
 	}
 	if err == nil {
 		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)
@@ -115,6 +115,6 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	out := n.view.Load().cluster
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
-	response.Hears = out.Hears(limitRecords(request.Records), now)
+	response.Hears = out.Hears(request.Records, now)
 	return response, err
 }

@@ -445,7 +445,7 @@ func (n *router) serveEnd(_ context.Context, caller string, request flowsync.End
 		if !request.All && n.servers.spareBusy(inner, idle) {
 			return true
 		}
-		// A peer may end only the connections that it has redirected itself.
+		// At a shared address, another host may have redirected the connection.
 		return n.findEntryHost(inner) != caller
 	}
 	_, err := n.host.Datapath.Abort(peer.Frontends, spare)
@@ -453,7 +453,7 @@ func (n *router) serveEnd(_ context.Context, caller string, request flowsync.End
 }
 
 // findEntryHost returns the peer that has redirected a connection here, or "" for this host's own clients. A frontend
-// that several hosts claim has no known entry host, so that no peer can end the connections of another.
+// that several hosts claim has no known entry host.
 func (n *router) findEntryHost(inner dpr.FlowKey) (id string) {
 	dialled := n.host.Datapath.OuterTuple(inner).Frontend.Addr()
 	isOwnClient := dialled == inner.Frontend.Addr()

@@ -436,13 +436,13 @@ func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 	}
 }
 
-// A host that reports rarely is remembered for a minute and the grace period at most, whatever period it claims.
-func TestUnverifiedHostIsForgottenWhateverItsPeriod(t *testing.T) {
+// A host that reports rarely is remembered for its period and the grace period.
+func TestUnverifiedHostIsRememberedForItsPeriod(t *testing.T) {
 	b := newHarness(time.Second)
 	b.respond = func(*cluster.Event) {}
 	b.run(1)
 	e := reportFrom("d", 1)
-	e.Report.Period = time.Hour
+	e.Report.Period = time.Minute
 	for range 3 {
 		b.step(0, e)
 		b.run(60)

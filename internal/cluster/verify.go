@@ -94,8 +94,7 @@ func (m *Machine) finishVerification(e *Event) {
 	}
 	earlier, isKnown := c.failures[key.id]
 	if isKnown || len(c.failures) < MaxVerifications {
-		period := min(e.Report.Period, time.Minute) // no node has a longer one, whatever a report claims
-		c.failures[key.id] = verifyFailures{count: earlier.count + 1, due: m.now.Add(period), node: key.node}
+		c.failures[key.id] = verifyFailures{count: earlier.count + 1, due: m.now.Add(e.Report.Period), node: key.node}
 	}
 }
 

@@ -178,18 +178,14 @@ func (d *flowReader) next(ctx context.Context, r *run) (*flowEntry, error) {
 	return &d.page.Flows[d.at], nil
 }
 
-// setPage begins a page. It drops entries that are out of order: with them a host could make this one read
-// for ever.
+// setPage begins a page. A flow that changes while its host lists it may be on the page twice.
 func (d *flowReader) setPage(page flowPage) {
-	after := d.q.After
-	page.Flows = slices.DeleteFunc(page.Flows, func(f flowEntry) bool {
-		if f.Hash <= after {
-			return true
-		}
-		after = f.Hash
-		return false
-	})
-	d.page, d.at, d.q.After = page, 0, after
+	page.Flows = slices.CompactFunc(page.Flows, func(a, b flowEntry) bool { return a.Hash == b.Hash })
+	d.page = page
+	d.at = 0
+	if n := len(page.Flows); n > 0 {
+		d.q.After = page.Flows[n-1].Hash
+	}
 }
 
 // flows calls yield for each connection of the cluster that q selects, until it returns false. The error

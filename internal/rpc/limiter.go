@@ -14,7 +14,7 @@ const (
 	// that has lost its state makes many calls at first.
 	costFactor = 10
 	maxBurst   = time.Second
-	// callCost is the minimum cost of a call: otherwise a host could send thousands of empty ones a second.
+	// callCost is what a call costs outside of its handler, in TLS and HTTP.
 	callCost = 100 * time.Microsecond
 	// With sweepThreshold accounts, those that no longer have to wait are forgotten.
 	sweepThreshold = 1024

@@ -118,7 +118,7 @@ func (s *Syncer) Reconcile(ctx context.Context, peers ...rpc.Target) {
 	s.reconcileAfter(ctx, peers, func(rpc.Target) {})
 }
 
-// An EndRequest names no connections, so that a host can end only those that were dialled at its own frontends.
+// An EndRequest is about all connections that were dialled at its sender's frontends.
 type EndRequest struct {
 	// All asks to reset all connections. Otherwise only idle ones end, and servers may close the others.
 	All bool `json:"all"`

@@ -12,7 +12,7 @@ import (
 )
 
 // A peer's report decides which source addresses this host uses in replies, and whose connections it resets. So
-// implausible claims are filtered out here, where they affect only the peer that made them.
+// the addresses that stem from a wrong setting are filtered out here, where they affect only that peer.
 
 // maxAliases limits the peer addresses that this host replies from. The kernel's map has room for 4096.
 const maxAliases = 3072

@@ -35,7 +35,7 @@ func (l onNetwork) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 }
 
 // A peer may claim its node address, and others that are in AliasPrefixes or on this host's network.
-func TestWhomAPeerSpeaksFor(t *testing.T) {
+func TestWrongAddressesAreFiltered(t *testing.T) {
 	own, onLink := netip.MustParseAddr("192.0.2.1"), netip.MustParsePrefix("192.0.2.0/24")
 	all6 := netip.MustParsePrefix("2001:db8::/32")
 	management := netip.MustParseAddr("192.0.2.250") // another address of this host

@@ -226,7 +226,7 @@ func (t *Table) timeoutsFor(rec *record) timeouts {
 }
 
 // timeoutFactor scales the table's timeouts. It is above 1 for a host whose period is longer than the
-// table's. It is limited, so that no host can keep itself from being forgotten.
+// table's. It is limited, so that a host is down before it is forgotten.
 func (t *Table) timeoutFactor(rec *record) float64 {
 	maxFactor := float64(t.cfg.forgetAfter) / float64(t.cfg.downAfter)
 	return min(max(float64(rec.report.Period)/float64(t.cfg.Period), 1), maxFactor)
