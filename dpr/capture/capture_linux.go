@@ -140,7 +140,8 @@ func (d *Device) sendHeartbeats(ctx context.Context) {
 
 // Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the
 // services' addresses come as well, since only the engine can tell whose they are. After a panic in one of the
-// Device's goroutines, Read returns the panic as an error, and the rules fail open.
+// Device's goroutines, Read returns the panic as an error, and the rules fail open. It also fails if the TUN
+// yields something else than IP packets.
 func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	d.reads.Add(1)
 	defer d.reads.Add(1)

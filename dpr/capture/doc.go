@@ -32,7 +32,7 @@ type Config struct {
 	// TUN reads the interface; package dpr/tun opens one, or adopts one of another package. The Device owns it if Open
 	// succeeds.
 	TUN dpr.Device
-	// Name is the interface's name. Open sets its MTU, and brings it up.
+	// Name is the interface's name, which tun.NameOf finds. Open sets its MTU, and brings it up.
 	Name string
 	// Services are those of the engine.
 	Services []dpr.Service

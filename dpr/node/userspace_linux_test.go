@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
@@ -132,6 +133,27 @@ func (h *host) countReceived(t *testing.T) int64 {
 	link, err := h.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
 	return int64(link.Attrs().Statistics.RxBytes)
+}
+
+// A wrapper hides that its TUN puts a header before each packet. No client fails, and the next router redirects.
+func TestUnintelligibleTUNFailsOpen(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would inherit the TUN
+		return
+	}
+	logtest.Expect(t, "cannot have offloads", "the TUN yields no IP packets")
+	w := newWorld(t, false, "a", "b")
+	w.userspace = "ab"
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serve(t, port)
+	b.open(t, b.role("b").config())
+	device := callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
+	callOn(t, a, func() (dpr.Device, error) { return tun.Adopt(device, nil) }) // which turns the header on
+	cfg := a.role("b").config()
+	cfg.TUN = struct{ node.TUN }{device}
+	cfg.RequireRouter = false
+	a.node = a.join(t, cfg)
+	servedBy(t, w.client, a.at(port), "b")
 }
 
 // Both hosts work with the TUNs of package water. When an owner closes its TUN, Run says so, and the host serves

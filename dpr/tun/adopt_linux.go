@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"reflect"
+	"syscall"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -14,16 +15,43 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
-// fileOf returns the file that a TUN reads, or nil. It knows water's type by name, so that importers need not link
-// that package. Any other wrapper may do more than pass the bytes on, so it must not be bypassed.
-func fileOf(t io.ReadWriteCloser) *os.File {
+// A descriptor is a TUN that lets the kernel be asked about it: an *os.File, or a type that embeds one.
+type descriptor interface {
+	io.Closer
+	syscall.Conn
+}
+
+// descriptorOf returns the descriptor of a TUN, or nil. water keeps it in a field; that type is known by name, so that
+// importers need not link the package.
+func descriptorOf(t io.ReadWriteCloser) descriptor {
 	if v := reflect.ValueOf(t); v.Type().String() == "*water.Interface" {
 		if field := v.Elem().FieldByName("ReadWriteCloser"); field.IsValid() {
 			t, _ = reflect.TypeAssert[io.ReadWriteCloser](field)
 		}
 	}
-	file, _ := t.(*os.File)
-	return file
+	d, _ := t.(descriptor)
+	return d
+}
+
+// askKernel returns the name and the flags of a TUN's interface.
+func askKernel(t io.ReadWriteCloser) (name string, flags uint16, err error) {
+	d := descriptorOf(t)
+	if d == nil {
+		return "", 0, fmt.Errorf("%T has no method SyscallConn", t)
+	}
+	if isClosed(d) {
+		return "", 0, os.ErrClosed
+	}
+	about, _ := unix.NewIfreq("") // it fails only for a long name
+	err = control(d, func(fd int) error { return unix.IoctlIfreq(fd, unix.TUNGETIFF, about) })
+	return about.Name(), about.Uint16(), err
+}
+
+// hasPacketInfo reports whether a TUN is known to lack IFF_NO_PI. TUNGETIFF uses that bit for IFF_NOFILTER, too.
+func hasPacketInfo(name string) bool {
+	link, _ := netlink.LinkByName(name)
+	t, isTUN := link.(*netlink.Tuntap)
+	return isTUN && t.Flags&netlink.TUNTAP_NO_PI == 0
 }
 
 // adopt turns the offloads of a TUN on. If the error matches errors.ErrUnsupported, nothing has changed.
@@ -32,26 +60,25 @@ func fileOf(t io.ReadWriteCloser) *os.File {
 // attach. So the interface is made persistent for a moment, while a new descriptor takes the place of the old one.
 func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	unsupported := func(why error) (*Interface, error) { return nil, fmt.Errorf("%w: %w", errors.ErrUnsupported, why) }
-	file := fileOf(t)
-	if file == nil {
-		return unsupported(fmt.Errorf("%T is neither an *os.File nor of package water", t))
-	}
-	if _, err := file.Stat(); err != nil {
-		return nil, fmt.Errorf("tun: the TUN to adopt must be open: %w", err)
-	}
-	about, _ := unix.NewIfreq("") // it fails only for a long name
-	if err := control(file, func(fd int) error { return unix.IoctlIfreq(fd, unix.TUNGETIFF, about) }); err != nil {
-		return unsupported(err)
-	}
-	name, flags := about.Name(), about.Uint16()
+	name, flags, err := askKernel(t)
+	d := descriptorOf(t)
+	file, isFile := d.(*os.File)
 	switch {
+	case errors.Is(err, os.ErrClosed):
+		return nil, fmt.Errorf("tun: the TUN to adopt must be open: %w", err)
+	case err != nil:
+		return unsupported(err)
 	case flags&unix.IFF_TUN == 0:
 		return nil, fmt.Errorf("tun: %s is a TAP: open a TUN", name)
+	case hasPacketInfo(name):
+		return nil, fmt.Errorf("tun: %s puts packet information before its packets: open it with IFF_NO_PI", name)
 	case flags&unix.IFF_VNET_HDR != 0: // it was adopted before, or its owner has asked for offloads
-		if err := control(file, checkAdopted); err != nil {
+		if err := control(d, checkAdopted); err != nil {
 			return nil, fmt.Errorf("tun: %s: %w", name, err)
 		}
-		return newInterface(file, name), nil
+		return newInterface(d, name), nil
+	case !isFile:
+		return unsupported(fmt.Errorf("the descriptor in a %T cannot be replaced: give the *os.File itself", t))
 	case flags&(unix.IFF_MULTI_QUEUE|unix.IFF_PERSIST) != 0: // offloads would surprise its other users
 		return unsupported(fmt.Errorf("%s is persistent, or has several queues", name))
 	}
@@ -107,10 +134,12 @@ func reattach(fd int, name string) error {
 }
 
 // control calls f with a file's descriptor, which stays non-blocking.
-func control(file *os.File, f func(fd int) error) (err error) {
+func control(file descriptor, f func(fd int) error) (err error) {
 	conn, failed := file.SyscallConn()
 	if failed == nil {
 		failed = conn.Control(func(fd uintptr) { err = f(int(fd)) })
 	}
 	return errors.Join(failed, err)
 }
+
+func isClosed(d descriptor) bool { return control(d, func(int) error { return nil }) != nil }

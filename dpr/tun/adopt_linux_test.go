@@ -12,6 +12,7 @@ import (
 	"github.com/songgao/water"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -51,6 +52,46 @@ func TestAdoptedTUNIsFastOrSaysSo(t *testing.T) {
 				require.ErrorIs(t, err, os.ErrClosed)
 				_, err = netlink.LinkByName(w.Name())
 				require.Error(t, err, "its owner's Close has removed it")
+			})
+		})
+	}
+}
+
+// openFile opens a TUN as other libraries do.
+func openFile(t *testing.T, flags uint16) *os.File {
+	fd, err := openDevice()
+	require.NoError(t, err)
+	request, err := unix.NewIfreq("other0")
+	require.NoError(t, err)
+	request.SetUint16(flags)
+	require.NoError(t, unix.IoctlIfreq(fd, unix.TUNSETIFF, request))
+	return os.NewFile(uintptr(fd), device)
+}
+
+func TestAdoptAsksTheKernel(t *testing.T) {
+	const plain = unix.IFF_TUN | unix.IFF_NO_PI
+	for name, tt := range map[string]struct {
+		flags   uint16
+		refusal string
+	}{
+		"plain":              {flags: plain},
+		"with a header":      {flags: plain | unix.IFF_VNET_HDR},
+		"packet information": {unix.IFF_TUN | unix.IFF_VNET_HDR, "open it with IFF_NO_PI"},
+		"TAP":                {unix.IFF_TAP | unix.IFF_NO_PI, "open a TUN"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inNamespace(t, func() {
+				wrapper := struct{ *os.File }{openFile(t, tt.flags)}
+				defer wrapper.Close()
+				require.Equal(t, "other0", NameOf(wrapper))
+				d, err := Adopt(wrapper, slog.New(slog.DiscardHandler))
+				if tt.refusal != "" {
+					require.ErrorContains(t, err, tt.refusal)
+					return
+				}
+				require.NoError(t, err)
+				setUp(t, "other0")
+				require.Positive(t, transfer(t, d, wrapper))
 			})
 		})
 	}

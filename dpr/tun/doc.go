@@ -22,13 +22,17 @@ import (
 // the TUN's network namespace, while nothing else uses t. Afterwards only t's Close may be used, which closes the
 // device, too.
 //
-// An interface of github.com/songgao/water, or an *os.File, becomes as fast as one from [Open], and keeps its name,
-// index and settings. Any other TUN carries one ordinary packet per call, as does one that is persistent or has
-// several queues. Then Adopt logs a warning; a nil log means slog.Default().
+// These TUNs become as fast as one from [Open], and keep their names, indexes and settings:
+//   - one that has offloads already (IFF_VNET_HDR), such as the file of wireguard-go's, if t has the method SyscallConn.
+//     The device uses that descriptor, and never t's Read or Write.
+//   - an *os.File or an interface of github.com/songgao/water, unless it is persistent or has several queues.
+//
+// For any other, t's Read and Write must carry one IP packet each, without a header. Adopt then logs a warning; a nil
+// log means slog.Default(). It refuses a descriptor that is of a TAP, or has packet information.
 //
 // If a child process has inherited the TUN's descriptor, the interface is made anew, and keeps only its name.
 func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {
-	if v := reflect.ValueOf(t); t == nil || v.Kind() == reflect.Pointer && v.IsNil() {
+	if isNil(t) {
 		return nil, errors.New("tun: the TUN to adopt is nil: open one first")
 	}
 	switch i, err := adopt(t); {
@@ -40,6 +44,28 @@ func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {
 	default:
 		return nil, err
 	}
+}
+
+// NameOf returns the name of an open TUN's interface. It asks the kernel, since the Name of an *os.File is a path. If t
+// hides its descriptor, the result is that of its method Name, or else empty.
+func NameOf(t io.ReadWriteCloser) string {
+	if isNil(t) {
+		return ""
+	}
+	if name, _, err := askKernel(t); err == nil {
+		return name
+	}
+	if named, hasName := t.(interface{ Name() string }); hasName {
+		return named.Name()
+	}
+	return ""
+}
+
+func isNil(t io.ReadWriteCloser) bool {
+	if v := reflect.ValueOf(t); v.Kind() == reflect.Pointer {
+		return v.IsNil()
+	}
+	return t == nil
 }
 
 var _ dpr.Device = (*Interface)(nil)

@@ -56,20 +56,21 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 }
 
 func TestErrorsOfTheKernel(t *testing.T) {
+	i := newInterface(os.NewFile(math.MaxInt32, ""), "")
 	for errno, want := range map[unix.Errno]error{unix.EIO: errDown, unix.EBADFD: errGone, unix.EFAULT: errGone, unix.ENOBUFS: unix.ENOBUFS} {
-		err := new(Interface).wrapError("write", &os.PathError{Err: errno})
+		err := i.wrapError("write", &os.PathError{Err: errno})
 		require.ErrorIs(t, err, want)
 		require.Equal(t, errno != unix.ENOBUFS, isFatal(err), errno)
 	}
-	require.ErrorIs(t, new(Interface).wrapError("read", errors.New("not pollable")), errGone)
-	require.ErrorIs(t, newInterface(os.NewFile(math.MaxInt32, ""), "").Close(), unix.EBADF)
+	require.ErrorIs(t, i.wrapError("read", errors.New("not pollable")), errGone)
+	require.ErrorIs(t, i.Close(), unix.EBADF)
 	_, err := attach(-1, "a%d")
 	require.EqualError(t, err, "tun: create an interface: bad file descriptor")
 	_, err = attach(-1, "a-name-of-16-byt")
 	require.ErrorIs(t, err, unix.EINVAL)
 	inNamespace(t, func() {
 		i := open(t, "a-name-of-15-by")
-		require.NoError(t, enableOffloads(int(i.file.Fd()), 1<<30), "an offload that this kernel does not know")
+		require.NoError(t, enableOffloads(int(i.file.(*os.File).Fd()), 1<<30), "an offload that this kernel does not know")
 	})
 }
 

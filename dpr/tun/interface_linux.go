@@ -26,7 +26,7 @@ type Interface struct {
 	// Name is the name that the kernel gave the interface.
 	Name string
 
-	file *os.File
+	file descriptor
 	conn syscall.RawConn
 	// reading is the state of the pending Read. A closure with it would be allocated in each.
 	reading struct {
@@ -50,7 +50,7 @@ var (
 )
 
 // newInterface makes an interface from a non-blocking file, and owns it.
-func newInterface(file *os.File, name string) *Interface {
+func newInterface(file descriptor, name string) *Interface {
 	i := &Interface{Name: name, file: file}
 	i.conn, _ = i.file.SyscallConn() // fails only for a nil file
 	i.reading.try, i.writing.try = i.readWaiting, i.writeNow
@@ -128,9 +128,9 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 // Write passes packets to the kernel, including GSO packets and partial checksums. If the kernel refuses a packet
 // because of its content, the packet is dropped. An error says that the interface is closed, deleted or down.
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
-	write := i.file.Write
-	if len(pkts) < longBatch {
-		write = i.writeShort
+	write := i.writeShort
+	if file, isFile := i.file.(*os.File); isFile && len(pkts) >= longBatch { // a wrapper's Write may expect no header
+		write = file.Write
 	}
 	for k := range pkts {
 		p := &pkts[k]
@@ -185,8 +185,8 @@ func isFatal(err error) bool {
 // wrapError converts an error of the kernel for the caller.
 func (i *Interface) wrapError(op string, err error) error {
 	var errno unix.Errno
-	switch _, state := i.file.Stat(); { // the owner of an adopted TUN closes the file itself
-	case errors.Is(state, os.ErrClosed):
+	switch {
+	case isClosed(i.file): // the owner of an adopted TUN closes the file itself
 		err = os.ErrClosed
 	case errors.Is(err, unix.EIO):
 		err = errDown

@@ -25,6 +25,10 @@ func Open(string) (*Interface, error) { return nil, errUnsupported }
 
 func adopt(io.ReadWriteCloser) (*Interface, error) { return nil, errUnsupported }
 
+func askKernel(io.ReadWriteCloser) (name string, flags uint16, err error) {
+	return "", 0, errUnsupported
+}
+
 // Read returns an error.
 func (i *Interface) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
 

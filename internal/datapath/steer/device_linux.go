@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"fmt"
 	"net"
 	"net/netip"
 	"os"
@@ -58,6 +59,12 @@ func (p *addrTable) lookUp(a netip.Addr) addrInfo {
 func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	for {
 		n, err := d.tun.Read(pkts)
+		if n > 0 && !d.speaksIP {
+			if err := checkFirstPacket(pkts[0].Bytes()); err != nil {
+				return 0, err
+			}
+			d.speaksIP = true
+		}
 		kept := 0
 		for i := range n {
 			if undoDup(pkts[i].Bytes(), d.addrs.Load()) {
@@ -69,6 +76,15 @@ func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 			return kept, err
 		}
 	}
+}
+
+// checkFirstPacket finds a TUN whose packets the engine would all drop, while the heartbeats went on. The first
+// packet is a heartbeat or one of the kernel's own. Later ones are not judged, since a client could forge them.
+func checkFirstPacket(b []byte) error {
+	if v := header.Version(b); v == 4 || v == 6 {
+		return nil
+	}
+	return fmt.Errorf("the TUN yields no IP packets (the first begins with [% x]): give its *os.File, or let its Read remove the header", b[:min(len(b), 16)])
 }
 
 // undoDup undoes what the kernel does to a packet when it copies it: it lowers the hop limit and sets DF.

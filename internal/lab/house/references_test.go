@@ -28,9 +28,9 @@ var notOurs = []string{
 	// Names in Kubernetes.
 	"ExternalIP", "healthCheckNodePort", "hostPort", "loadBalancerIP",
 	// Packages that only the documents' examples import, and a product.
-	"grpc", "http3", "keepalive", "netutil", "Socket.IO",
+	"grpc", "http3", "keepalive", "netutil", "wgtun", "Socket.IO",
 	// Variables in examples.
-	"cluster.Table", "cluster.Watch", "conn", "engine", "inFlight", "server",
+	"cluster.Table", "cluster.Watch", "conn", "device", "engine", "inFlight", "server",
 }
 
 func isNotOurs(reference string) bool {
