@@ -1,14 +1,18 @@
 package dpr_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
-	"net"
 	"net/netip"
+	"os"
+	"sync"
 	"time"
 
+	"github.com/google/gopacket"
+	"github.com/google/gopacket/layers"
+
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -25,16 +29,15 @@ func ExampleEngine() {
 	defer engine.Close()
 
 	// judge gives the engine a packet from one of the client's ports to one of ours.
-	judge := func(clientPort, port uint16, flags dprtest.Flags) {
-		client := netip.AddrPortFrom(netip.MustParseAddr("198.51.100.7"), clientPort)
+	judge := func(clientPort, port uint16, header layers.TCP) {
 		pkts := dpr.NewPackets(1, dpr.MaxPacket)
-		data := dprtest.TCP(client, netip.AddrPortFrom(here, port), dprtest.Options{Flags: flags})
+		data := buildSegment(fmt.Sprint("198.51.100.7:", clientPort), fmt.Sprint("192.0.2.1:", port), header)
 		pkts[0].Len = copy(pkts[0].Buf[pkts[0].Off:], data)
 		engine.Process(pkts, time.Now())
 		fmt.Println(clientPort, "to", port, "-", pkts[0].Verdict)
 	}
-	judge(1001, 80, dprtest.SYN) // no snapshot, no peers: served here
-	judge(1002, 25, dprtest.SYN) // not a service, so the kernel handles it
+	judge(1001, 80, layers.TCP{SYN: true}) // no snapshot, no peers: served here
+	judge(1002, 25, layers.TCP{SYN: true}) // not a service, so the kernel handles it
 
 	// An idle peer joins.
 	live := engine.Live("idle", "www")
@@ -45,24 +48,24 @@ func ExampleEngine() {
 	if err := engine.Update("www", snapshot, time.Now()); err != nil {
 		panic(err)
 	}
-	judge(1003, 80, dprtest.SYN)
-	judge(1003, 80, dprtest.ACK)
-	judge(1001, 80, dprtest.ACK) // a flow stays on its first host
+	judge(1003, 80, layers.TCP{SYN: true})
+	judge(1003, 80, layers.TCP{ACK: true})
+	judge(1001, 80, layers.TCP{ACK: true}) // a flow stays on its first host
 
 	// A second service is added; it has no snapshot yet.
 	smtp := dpr.Service{Name: "smtp", Port: 25, Addrs: []netip.Addr{here}}
 	if err := engine.SetServices([]dpr.Service{www, smtp}); err != nil {
 		panic(err)
 	}
-	judge(1004, 25, dprtest.SYN)
+	judge(1004, 25, layers.TCP{SYN: true})
 
 	// The peer leaves. The connections that it served are lost, and their clients get a
 	// reset.
 	if err := engine.Update("www", &lb.Snapshot{}, time.Now()); err != nil {
 		panic(err)
 	}
-	judge(1003, 80, dprtest.ACK)
-	judge(1005, 80, dprtest.SYN)
+	judge(1003, 80, layers.TCP{ACK: true})
+	judge(1005, 80, layers.TCP{SYN: true})
 	// Output:
 	// 1001 to 80 - stack
 	// 1002 to 25 - stack
@@ -74,45 +77,205 @@ func ExampleEngine() {
 	// 1005 to 80 - stack
 }
 
-// A router can join any two things that carry packets. Here they are pipes. The example
-// holds the client's end of one and the peer's end of the other.
+// A client dials the busy host a. That passes the packet on to b, whose engine rewrites it for its server, and
+// rewrites the reply for the client.
+func ExampleEngine_Process() {
+	a, b := newHostEngine("a"), newHostEngine("b")
+	defer a.Close()
+	defer b.Close()
+
+	process := func(where string, engine *dpr.Engine, data []byte) []byte {
+		pkts := dpr.NewPackets(1, dpr.MaxPacket)
+		p := &pkts[0]
+		p.Len = copy(p.Buf[p.Off:], data)
+		engine.Process(pkts, time.Now())
+		fmt.Printf("%s: to the %v\n", where, p.Verdict)
+		fmt.Println("  before:", describeSegment(data))
+		fmt.Println("  after: ", describeSegment(p.Bytes()))
+		return p.Bytes()
+	}
+	redirected := process("the SYN at a", a, buildSegment("198.51.100.7:1001", "192.0.2.1:80", layers.TCP{SYN: true}))
+	process("the SYN at b", b, redirected)
+	process("the reply at b", b, buildSegment("192.0.2.2:80", "198.51.100.7:1001", layers.TCP{SYN: true, ACK: true, Ack: 1}))
+	// Output:
+	// the SYN at a: to the peer
+	//   before: 198.51.100.7:1001 > 192.0.2.1:80, TTL 64
+	//   after:  198.51.100.7:1001 > 192.0.2.1:80, TTL 63
+	// the SYN at b: to the stack
+	//   before: 198.51.100.7:1001 > 192.0.2.1:80, TTL 63
+	//   after:  198.51.100.7:1001 > 192.0.2.2:80, TTL 63
+	// the reply at b: to the network
+	//   before: 192.0.2.2:80 > 198.51.100.7:1001, TTL 64
+	//   after:  192.0.2.1:80 > 198.51.100.7:1001, TTL 64
+}
+
+// Each of two hosts has a router in front of a network stack in the same process, such as gVisor's. The example plays
+// the client and the stack of b.
+//
+//	wire ───────────┬─► Stack ─► engine ─┬─► Stack ───► the stack
+//	the stack ──────┘                    └─► Network ─► wire
 func ExampleRouter() {
-	here := netip.MustParseAddrPort("192.0.2.1:80")
-	engine, err := dpr.New(dpr.Config{
-		Services: []dpr.Service{{Name: "www", Port: 80, Addrs: []netip.Addr{here.Addr()}, Policy: policies.PowerOfD{}}},
-		Mode:     dpr.Tunnel,
-	})
+	var routers sync.WaitGroup
+	defer routers.Wait()
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+
+	toClient := make(chan []byte, 64)
+	hosts := map[string]*stackDevice{"a": newStackDevice(), "b": newStackDevice()}
+	for name, device := range hosts {
+		engine := newHostEngine(name)
+		router := dpr.Router{Engine: engine, Stack: device, Network: &wireWriter{hosts: hosts, toClient: toClient}}
+		routers.Go(func() {
+			if err := router.Run(ctx); err != nil {
+				panic(err)
+			}
+			engine.Close()
+		})
+	}
+
+	hosts["a"].fromWire <- buildSegment("198.51.100.7:1001", "192.0.2.1:80", layers.TCP{SYN: true})
+	fmt.Println("the stack of b gets", describeSegment(<-hosts["b"].toStack))
+	hosts["b"].fromStack <- buildSegment("192.0.2.2:80", "198.51.100.7:1001", layers.TCP{SYN: true, ACK: true, Ack: 1})
+	fmt.Println("the client gets", describeSegment(<-toClient))
+	// Output:
+	// the stack of b gets 198.51.100.7:1001 > 192.0.2.2:80, TTL 63
+	// the client gets 192.0.2.1:80 > 198.51.100.7:1001, TTL 64
+}
+
+// A stackDevice is a Router's Stack. With a real network stack, one goroutine feeds that from toStack, and another puts
+// all that it sends into fromStack.
+type stackDevice struct {
+	fromWire, fromStack, toStack chan []byte
+
+	closed    chan struct{}
+	closeOnce sync.Once
+}
+
+func newStackDevice() *stackDevice {
+	return &stackDevice{
+		fromWire:  make(chan []byte, 64),
+		fromStack: make(chan []byte, 64),
+		toStack:   make(chan []byte, 64),
+		closed:    make(chan struct{}),
+	}
+}
+
+// Read merges both directions. A reply that went straight to the wire would not come from the address that its client
+// has dialled.
+func (d *stackDevice) Read(pkts []dpr.Packet) (int, error) {
+	var data []byte
+	select {
+	case data = <-d.fromWire:
+	case data = <-d.fromStack:
+	case <-d.closed:
+		return 0, os.ErrClosed
+	}
+	buf := pkts[0].Buf
+	pkts[0] = dpr.Packet{Buf: buf, Off: dpr.Headroom, Len: copy(buf[dpr.Headroom:], data)}
+	return 1, nil
+}
+
+func (d *stackDevice) Write(pkts []dpr.Packet) (sent int, err error) {
+	for _, p := range pkts {
+		sent += enqueue(d.toStack, p)
+	}
+	return sent, nil
+}
+
+func (d *stackDevice) Close() error {
+	d.closeOnce.Do(func() { close(d.closed) })
+	return nil
+}
+
+// A wireWriter is a Router's Network. Since it is a dpr.PeerSetter, it gets the packets for peers, too.
+type wireWriter struct {
+	hosts    map[string]*stackDevice
+	toClient chan []byte
+
+	mu     sync.Mutex
+	toPeer map[dpr.PeerID]chan []byte
+}
+
+func (w *wireWriter) SetPeers(peers []dpr.Peer) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.toPeer = make(map[dpr.PeerID]chan []byte)
+	for _, peer := range peers {
+		w.toPeer[peer.ID] = w.hosts[peer.Name].fromWire
+	}
+	return nil
+}
+
+func (w *wireWriter) Write(pkts []dpr.Packet) (sent int, err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, p := range pkts {
+		if p.Verdict == dpr.ToPeer { // its destination address is still that of this host
+			sent += enqueue(w.toPeer[p.Peer], p)
+		} else {
+			sent += enqueue(w.toClient, p)
+		}
+	}
+	return sent, nil
+}
+
+// enqueue sends a copy, since the Router reuses its buffers. Like a network card, it drops what finds no room.
+func enqueue(queue chan []byte, p dpr.Packet) (sent int) {
+	select {
+	case queue <- bytes.Clone(p.Bytes()):
+		return 1
+	default:
+		return 0
+	}
+}
+
+// newHostEngine returns the engine of the host "a" or "b". Both know that a is busy, and b idle. A real program calls
+// Update whenever loads change, for example with the snapshots of package loadinfo.
+func newHostEngine(self string) *dpr.Engine {
+	addrs := map[string]netip.Addr{"a": netip.MustParseAddr("192.0.2.1"), "b": netip.MustParseAddr("192.0.2.2")}
+	www := dpr.Service{Name: "www", Port: 80, Addrs: []netip.Addr{addrs[self]}, Policy: policies.LeastConnections{}}
+	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{www}, MaxFlows: 1000})
 	if err != nil {
 		panic(err)
 	}
-	defer engine.Close()
-	hosts := []lb.Host{{ID: "peer", Weight: 1}, {ID: "self", Flags: lb.Local | lb.Draining}}
+	hosts := []lb.Host{{ID: "a", Weight: 100, Conns: 30}, {ID: "b", Weight: 100}}
+	for i := range hosts {
+		h := &hosts[i]
+		h.Addr = addrs[h.ID]
+		h.Frontends = []netip.Addr{h.Addr}
+		if h.ID == self {
+			h.Flags = lb.Local
+			h.Live = engine.Live("", "www")
+		} else {
+			h.Live = engine.Live(h.ID, "www")
+		}
+	}
 	if err := engine.Update("www", &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
 		panic(err)
 	}
+	return engine
+}
 
-	client, device := net.Pipe()
-	peer, uplink := net.Pipe()
-	router := &dpr.Router{
-		Engine:  engine,
-		Stack:   dpr.FromReadWriter(device),
-		Network: dpr.FromReadWriter(device),
-		Tunnel:  dpr.FromReadWriter(uplink),
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error)
-	go func() { done <- router.Run(ctx) }()
-
-	syn := dprtest.TCP(netip.MustParseAddrPort("198.51.100.7:1001"), here, dprtest.Options{Flags: dprtest.SYN})
-	if _, err := client.Write(syn); err != nil {
+// buildSegment returns an IPv4 packet with a TCP header. The engine verifies the checksums of a SYN.
+func buildSegment(from, to string, header layers.TCP) []byte {
+	src, dst := netip.MustParseAddrPort(from), netip.MustParseAddrPort(to)
+	ip := layers.IPv4{Version: 4, TTL: 64, Protocol: layers.IPProtocolTCP, SrcIP: src.Addr().AsSlice(), DstIP: dst.Addr().AsSlice()}
+	header.SrcPort = layers.TCPPort(src.Port())
+	header.DstPort = layers.TCPPort(dst.Port())
+	header.Window = 65535
+	if err := header.SetNetworkLayerForChecksum(&ip); err != nil {
 		panic(err)
 	}
-	packet := make([]byte, dpr.MaxPacket)
-	n, err := peer.Read(packet)
-	fmt.Println("the peer got:", dprtest.Describe(packet[:n]), err)
-	cancel()
-	fmt.Println("the router ended:", <-done)
-	// Output:
-	// the peer got: 198.51.100.7 > 192.0.2.1 ttl 63 id 0x0, TCP 1001 > 80 S seq 0 ack 0 win 65535 payload 0, 40 bytes <nil>
-	// the router ended: <nil>
+	buf := gopacket.NewSerializeBuffer()
+	if err := gopacket.SerializeLayers(buf, gopacket.SerializeOptions{FixLengths: true, ComputeChecksums: true}, &ip, &header); err != nil {
+		panic(err)
+	}
+	return buf.Bytes()
+}
+
+func describeSegment(data []byte) string {
+	decoded := gopacket.NewPacket(data, layers.LayerTypeIPv4, gopacket.Default)
+	ip := decoded.NetworkLayer().(*layers.IPv4)
+	header := decoded.TransportLayer().(*layers.TCP)
+	return fmt.Sprintf("%v:%d > %v:%d, TTL %d", ip.SrcIP, header.SrcPort, ip.DstIP, header.DstPort, ip.TTL)
 }

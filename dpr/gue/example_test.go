@@ -6,9 +6,11 @@ import (
 	"net"
 	"net/netip"
 
+	"github.com/google/gopacket"
+	"github.com/google/gopacket/layers"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // An uplink sends a client's packet through the tunnel. To need only one host, it is its own peer.
@@ -28,10 +30,18 @@ func Example() {
 		log.Fatal(err)
 	}
 
-	client, server := netip.MustParseAddrPort("203.0.113.7:40000"), netip.MustParseAddrPort("192.0.2.1:80")
-	syn := dprtest.TCP(client, server, dprtest.Options{Flags: dprtest.SYN})
+	ip := layers.IPv4{Version: 4, TTL: 64, Protocol: layers.IPProtocolTCP, SrcIP: net.IP{203, 0, 113, 7}, DstIP: net.IP{192, 0, 2, 1}}
+	tcp := layers.TCP{SrcPort: 40000, DstPort: 80, SYN: true}
+	if err := tcp.SetNetworkLayerForChecksum(&ip); err != nil {
+		log.Fatal(err)
+	}
+	syn := gopacket.NewSerializeBuffer()
+	if err := gopacket.SerializeLayers(syn, gopacket.SerializeOptions{FixLengths: true, ComputeChecksums: true}, &ip, &tcp); err != nil {
+		log.Fatal(err)
+	}
 	out := dpr.NewPackets(1, dpr.MaxPacket)
-	out[0].Len, out[0].Peer = copy(out[0].Buf[out[0].Off:], syn), 7
+	out[0].Len = copy(out[0].Buf[out[0].Off:], syn.Bytes())
+	out[0].Peer = 7
 	if _, err := uplink.Write(out); err != nil {
 		log.Fatal(err)
 	}
@@ -40,6 +50,7 @@ func Example() {
 	if _, err := uplink.Read(in); err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(in[0].Len, "bytes from peer", uint(in[0].Peer))
-	// Output: 40 bytes from peer 7
+	received := gopacket.NewPacket(in[0].Bytes(), layers.LayerTypeIPv4, gopacket.Default)
+	fmt.Println(received.NetworkLayer().NetworkFlow(), "from peer", in[0].Peer)
+	// Output: 203.0.113.7->192.0.2.1 from peer 7
 }

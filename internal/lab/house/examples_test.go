@@ -1,23 +1,31 @@
 package house
 
 import (
+	"bytes"
+	"fmt"
 	"go/doc"
+	"go/format"
 	"go/parser"
 	"go/token"
+	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // notRunnable lists the packages that can do nothing without privileges or a test, so that go test cannot run their examples.
 var notRunnable = []string{"dpr/node/nodetest", "dpr/capture", "dpr/raw", "dpr/tun"}
 
-// Each public package shows how it is used, in an example whose output go test checks.
-func TestPublicPackagesHaveExamples(t *testing.T) {
-	var broken []string
+// publicExamples returns the examples of each public package, by folder.
+func publicExamples(t *testing.T, positions *token.FileSet) map[string][]*doc.Example {
+	byFolder := make(map[string][]*doc.Example)
 	for _, dir := range tracked(t) {
 		if strings.HasPrefix(dir, "examples/") || slices.Contains(strings.Split(dir, "/"), "internal") {
 			continue
@@ -26,10 +34,54 @@ func TestPublicPackagesHaveExamples(t *testing.T) {
 		require.NoError(t, err)
 		var examples []*doc.Example
 		for _, name := range names {
-			f, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)
+			f, err := parser.ParseFile(positions, name, nil, parser.ParseComments)
 			require.NoError(t, err)
 			examples = append(examples, doc.Examples(f)...)
 		}
+		byFolder[dir] = examples
+	}
+	return byFolder
+}
+
+// Each example, as the program that the documentation shows, compiles in another module.
+func TestExamplesCanBeCopied(t *testing.T) {
+	skip.Long(t, "it runs the compiler")
+	module := t.TempDir()
+	write := func(name string, content []byte) {
+		name = filepath.Join(module, name)
+		require.NoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		require.NoError(t, os.WriteFile(name, content, 0o600))
+	}
+	tree, err := filepath.Abs(root)
+	require.NoError(t, err)
+	version := regexp.MustCompile(`(?m)^go .*`).FindString(read(t, "go.mod"))
+	write("go.mod", fmt.Appendf(nil, "module example.org/copies\n%s\n", version))
+	write("go.work", fmt.Appendf(nil, "%s\nuse .\nuse %q\n", version, tree))
+
+	positions := token.NewFileSet()
+	for dir, examples := range publicExamples(t, positions) {
+		for _, e := range examples {
+			if e.Play == nil {
+				t.Errorf("%s: Example%s needs a name from another file", dir, e.Name)
+				continue
+			}
+			e.Play.Name.Name = "example" // so that nothing is linked
+			var source bytes.Buffer
+			require.NoError(t, format.Node(&source, positions, e.Play))
+			write(filepath.Join(dir, "Example"+e.Name, "main.go"), source.Bytes())
+		}
+	}
+	build := exec.Command("go", "build", "-mod=readonly", "./...")
+	build.Dir = module
+	build.Env = append(build.Environ(), "GOWORK="+filepath.Join(module, "go.work"))
+	out, err := build.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
+// Each public package shows how it is used, in an example whose output go test checks.
+func TestPublicPackagesHaveExamples(t *testing.T) {
+	var broken []string
+	for dir, examples := range publicExamples(t, token.NewFileSet()) {
 		runs := slices.ContainsFunc(examples, func(e *doc.Example) bool { return e.Output != "" })
 		switch {
 		case len(examples) == 0:
