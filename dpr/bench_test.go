@@ -163,9 +163,9 @@ func (t *benchTable) flow(k *benchKind) func(i int) uint32 {
 }
 
 // BenchmarkRewrite reports the time to translate a packet, for the engine and for its rivals; package rewrite
-// says what each does. A rival's line also has its time divided by the engine's.
+// says what each does. A rival's line also has its time divided by the engine's. CAROM_LONG=1 adds IPv6, and a million flows.
 func BenchmarkRewrite(b *testing.B) {
-	for _, c := range rewrite.Cases(rewrite.Few, rewrite.Many) {
+	for _, c := range skip.Size([]rewrite.Case{{Flows: rewrite.Few}}, rewrite.Cases(rewrite.Few, rewrite.Many)) {
 		b.Run(c.String(), func(b *testing.B) {
 			contest, err := rewrite.New(c)
 			require.NoError(b, err)
@@ -200,10 +200,10 @@ func benchRewrite(b *testing.B, who *rewrite.Contestant, size int) float64 {
 }
 
 // BenchmarkProcess reports the time per packet for each way to treat one, including the
-// time to write its headers.
+// time to write its headers. CAROM_LONG=1 adds the whole matrix, which takes many minutes and gigabytes.
 func BenchmarkProcess(b *testing.B) {
 	for _, kind := range benchKinds {
-		for _, proto := range benchProtos {
+		for _, proto := range skip.Size(benchProtos[:1], benchProtos) {
 			b.Run(kind.name+"/"+proto.name, func(b *testing.B) { benchFlows(b, &kind, &proto) })
 		}
 	}
@@ -218,11 +218,11 @@ func benchFlows(b *testing.B, kind *benchKind, proto *benchProto) {
 			t.Close()
 		}
 	}()
-	for _, size := range []int{64, 1400} {
-		for _, flows := range []int{1000, 100_000, 1_000_000, 10_000_000} {
-			for _, batch := range []int{1, 32, 64} {
+	for _, size := range skip.Size([]int{64}, []int{64, 1400}) {
+		for _, flows := range skip.Size([]int{100_000}, []int{1000, 100_000, 1_000_000, 10_000_000}) {
+			for _, batch := range skip.Size([]int{32}, []int{1, 32, 64}) {
 				usual := kind.name == "hit" && proto.name == "tcp4" && size == 64 && batch == 32
-				if flows == 10_000_000 && (!usual || skip.Short()) || flows == 1_000_000 && !usual && skip.Short() {
+				if flows == 10_000_000 && !usual {
 					continue
 				}
 				b.Run(fmt.Sprintf("%dB/flows=%s/batch=%d", size, inThousands(flows), batch), func(b *testing.B) {
