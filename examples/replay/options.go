@@ -35,7 +35,7 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 		f.PrintDefaults()
 	}
 	f.Func("service", "`name=proto:port@address[,address]`, or port-port; once for each service", o.addService)
-	f.Func("peer", "`id` of a host that flows may be redirected to; once for each", o.addPeer)
+	f.Func("peer", "`id[@address[,address]]` of a host that flows may be redirected to; packets for its addresses count as redirected by it; once for each", o.addPeer)
 	policy := f.String("policy", "least-connections", "\"send-to id\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
 	f.IntVar(&o.config.MTU, "mtu", 1500, "MTU of the network between the hosts, in `bytes`; the tunnel takes 44 of them")
 	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as GSO packets with segments of this size")
@@ -87,15 +87,22 @@ func (o *options) addService(arg string) error {
 			return err
 		}
 	}
-	for _, a := range strings.Split(addrs, ",") {
-		addr, err := netip.ParseAddr(a)
-		if err != nil {
-			return err
-		}
-		s.Addrs = append(s.Addrs, addr)
+	if s.Addrs, err = parseAddrs(addrs); err != nil {
+		return err
 	}
 	o.config.Services = append(o.config.Services, s)
 	return nil
+}
+
+func parseAddrs(list string) (addrs []netip.Addr, err error) {
+	for a := range strings.SplitSeq(list, ",") {
+		addr, err := netip.ParseAddr(a)
+		if err != nil {
+			return nil, err
+		}
+		addrs = append(addrs, addr)
+	}
+	return addrs, nil
 }
 
 func parsePort(s string) (uint16, error) {
@@ -106,11 +113,18 @@ func parsePort(s string) (uint16, error) {
 	return uint16(n), nil
 }
 
-func (o *options) addPeer(id string) error {
+func (o *options) addPeer(arg string) (err error) {
+	id, addrs, hasAddrs := strings.Cut(arg, "@")
 	if id == "" || indexOf(o.hosts, id) >= 0 {
 		return errors.New(`names must be unique, and neither empty nor "self"`)
 	}
-	o.hosts = append(o.hosts, lb.Host{ID: id, Weight: 1})
+	peer := lb.Host{ID: id, Weight: 1}
+	if hasAddrs {
+		if peer.Frontends, err = parseAddrs(addrs); err != nil {
+			return err
+		}
+	}
+	o.hosts = append(o.hosts, peer)
 	return nil
 }
 

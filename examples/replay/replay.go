@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -53,12 +54,16 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 func (r *replay) configure() error {
 	for _, s := range r.config.Services {
 		snap := &lb.Snapshot{Hosts: []lb.Host{r.hosts[0]}}
+		snap.Hosts[0].Frontends = s.Addrs
 		for _, h := range r.hosts[1:] {
 			h.Live = r.engine.Live(h.ID, s.Name)
 			snap.Hosts = append(snap.Hosts, h)
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-		if err := r.engine.Update(s.Name, snap, r.now); err != nil {
+		var warning *dpr.Warning
+		if err := r.engine.Update(s.Name, snap, r.now); errors.As(err, &warning) {
+			fmt.Fprintln(r.out, "warning:", warning)
+		} else if err != nil {
 			return err
 		}
 	}
@@ -307,7 +312,8 @@ func formatField(b []byte) string {
 	case 2:
 		return fmt.Sprintf("%#04x", binary.BigEndian.Uint16(b))
 	}
-	return fmt.Sprintf("%x", b)
+	addr, _ := netip.AddrFromSlice(b)
+	return addr.String()
 }
 
 // joinNonEmpty joins the parts that are not empty.

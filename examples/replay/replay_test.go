@@ -201,7 +201,9 @@ func TestWhatCannotBeRead(t *testing.T) {
 func TestWithoutArguments(t *testing.T) {
 	var out strings.Builder
 	require.Zero(t, run(nil, &out, &out), out.String())
-	require.Regexp(t, `3 peer\s+3 stack`, out.String())
+	require.Regexp(t, `3 peer\s+4 stack`, out.String())
+	require.Contains(t, out.String(), "destination 198.51.100.2 to 198.51.100.1")
+	require.Contains(t, out.String(), "source 198.51.100.1 to 198.51.100.2")
 	require.Regexp(t, `frame +seconds +verdict +flow state +packet \| changes\n +1 `, out.String())
 	require.Regexp(t, `\n  stack +this host keeps`, out.String())
 	require.Regexp(t, `\n  embryonic +the client has sent a SYN`, out.String())

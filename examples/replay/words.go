@@ -23,7 +23,7 @@ var stateWords = []word{
 	{"udp-new", "the client has sent one datagram"},
 	{"udp", "the client has sent several datagrams"},
 	{"fragment", "the fragments of one datagram"},
-	{"-", "the engine tracks no flow for this packet"},
+	{"-", "the packet is a reply, or the engine tracks no flow for it"},
 }
 
 // explain prints the meanings of those words that were shown.

@@ -20,13 +20,19 @@ func read(t *testing.T, path string) string {
 	return string(b)
 }
 
-// The README contains the example program unchanged.
+// The README contains the example program unchanged, and an excerpt of the router.
 func TestEmbedding(t *testing.T) {
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read(t, "README.md"), -1)
-	require.Len(t, blocks, 1)
+	require.Len(t, blocks, 2)
 	_, program, ok := strings.Cut(read(t, "examples/webserver/main.go"), "\npackage main\n")
 	require.True(t, ok)
 	require.Equal(t, "package main\n"+program, blocks[0][1], "copy examples/webserver/main.go into README.md")
+
+	router := read(t, "examples/router/main.go")
+	for line := range strings.Lines(blocks[1][1]) {
+		code, _, _ := strings.Cut(strings.TrimSpace(line), " //")
+		require.True(t, strings.Contains(router, code), "README.md has a line that examples/router lacks: %s", code)
+	}
 }
 
 // Each example and each public package has one row in the README.

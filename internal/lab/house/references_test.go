@@ -30,7 +30,7 @@ var notOurs = []string{
 	// Packages that only the documents' examples import, and a product.
 	"grpc", "http3", "keepalive", "netutil", "wgtun", "Socket.IO",
 	// Variables in examples.
-	"cluster.Table", "cluster.Watch", "conn", "device", "engine", "inFlight", "server",
+	"cluster.Table", "cluster.Watch", "conn", "device", "engine", "inFlight", "router.Run", "server",
 }
 
 func isNotOurs(reference string) bool {
