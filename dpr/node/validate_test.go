@@ -185,6 +185,19 @@ func TestStateIsPinnedByDefault(t *testing.T) {
 	}
 }
 
+func TestOnlyListedFieldsMayChange(t *testing.T) {
+	old, err := smallConfig().withDefaults()
+	require.NoError(t, err)
+	for _, name := range changeableFields {
+		require.True(t, old.field(name).IsValid(), "Config has no field %s", name)
+	}
+	next := old
+	next.Weight = new(7)
+	require.NoError(t, next.validateChange(&old))
+	next.NoPin = !old.NoPin // which no list names
+	require.ErrorContains(t, next.validateChange(&old), "NoPin cannot change")
+}
+
 type namedTUN struct {
 	TUN
 	name string

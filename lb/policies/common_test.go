@@ -163,6 +163,8 @@ func scoring() map[string]lb.Policy {
 		"resource":                ResourceLoad{},
 		"resources":               ResourceLoad{D: AllHosts},
 		"holders":                 Holders{Fallback: ResourceLoad{}},
+		"power-of-d, spillover":   Spillover{Policy: PowerOfD{}},
+		"power-of-d, no price":    IgnorePrice{Policy: PowerOfD{}},
 		"least-connections, slow": &SlowStart{Policy: LeastConnections{}},
 		"rendezvous, slow":        &SlowStart{Policy: Rendezvous{}},
 	}
