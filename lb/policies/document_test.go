@@ -14,7 +14,7 @@ func TestPoliciesAreDocumented(t *testing.T) {
 	doc, err := os.ReadFile("../../docs/POLICIES.md")
 	require.NoError(t, err)
 	for _, name := range Names() {
-		require.Regexp(t, "`"+name+"[`:]", string(doc))
+		require.True(t, regexp.MustCompile("`"+name+"[`:]").Match(doc), "docs/POLICIES.md does not name `%s`", name)
 	}
 	rows := regexp.MustCompile(`(?m)^\|.*`).FindAllString(string(doc), -1)
 	specs := regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(strings.Join(rows, "\n"), -1)

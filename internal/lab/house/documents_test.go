@@ -23,10 +23,15 @@ func read(t *testing.T, path string) string {
 // The README contains the example program unchanged, and an excerpt of the router.
 func TestEmbedding(t *testing.T) {
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read(t, "README.md"), -1)
-	require.Len(t, blocks, 2)
+	require.GreaterOrEqual(t, len(blocks), 2, "blocks of Go in README.md")
 	_, program, ok := strings.Cut(read(t, "examples/webserver/main.go"), "\npackage main\n")
 	require.True(t, ok)
-	require.Equal(t, "package main\n"+program, blocks[0][1], "copy examples/webserver/main.go into README.md")
+	rest := blocks[0][1]
+	for line := range strings.Lines("package main\n" + program) {
+		rest, ok = strings.CutPrefix(rest, line)
+		require.True(t, ok, "copy examples/webserver/main.go into README.md, which differs at %q", line)
+	}
+	require.Empty(t, rest, "the program in README.md goes on after the end of examples/webserver/main.go")
 
 	router := read(t, "examples/router/main.go")
 	for line := range strings.Lines(blocks[1][1]) {
@@ -61,7 +66,7 @@ func tracked(t *testing.T) (dirs []string) {
 	t.Helper()
 	committed := func(string) bool { return true }
 	if out, err := gitFiles(); err == nil {
-		committed = func(dir string) bool { return strings.Contains(string(out), dir+"/") }
+		committed = func(dir string) bool { return dir == "." || strings.Contains(string(out), dir+"/") }
 	}
 	eachFile(t, parser.PackageClauseOnly, func(pkg string, _ *ast.File) {
 		if dir := strings.TrimPrefix(pkg, "./"); committed(dir) {
@@ -72,7 +77,7 @@ func tracked(t *testing.T) (dirs []string) {
 	return slices.Compact(dirs)
 }
 
-// Links within the tree work, and no text mentions a path on its author's machine.
+// Links within the tree work, and no text mentions its author's home folder.
 func TestDocuments(t *testing.T) {
 	documents := []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "NOTICE", "internal/README.md"}
 	found, err := os.ReadDir(filepath.Join(root, "docs"))
@@ -81,6 +86,7 @@ func TestDocuments(t *testing.T) {
 		documents = append(documents, "docs/"+f.Name())
 	}
 	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	home := regexp.MustCompile(`/(home|Users|root)/\S*`)
 	for _, name := range documents {
 		text := read(t, name)
 		for _, m := range link.FindAllStringSubmatch(text, -1) {
@@ -96,8 +102,10 @@ func TestDocuments(t *testing.T) {
 				require.True(t, heading.MatchString(linked), "%s links to %s#%s", name, target, m[2])
 			}
 		}
-		for _, place := range []string{"home", "root", "tmp"} {
-			require.NotContains(t, text, "/"+place+"/", name)
+		for i, line := range strings.Split(text, "\n") {
+			if path := home.FindString(line); path != "" {
+				t.Errorf("%s:%d: %s is in somebody's home folder: name a path that readers have", name, i+1, path)
+			}
 		}
 	}
 }

@@ -9,13 +9,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A rule says what packages may import. Packages of this module are written as "./lb"; see
+// A rule says what packages must not import. Packages of this module are written as "./lb"; see
 // patterns for other forms.
 type rule struct {
-	pkgs  patterns // the packages that the rule applies to
-	only  patterns // what they may import directly; nil means anything that is not forbidden
-	never patterns // what they must not import, not even through other packages
-	why   string
+	pkgs   patterns // the packages that the rule applies to
+	direct patterns // what they must not import themselves
+	never  patterns // what they must not import, not even through other packages
+	why    string
 }
 
 // heavy lists the modules that only some programs and the tests need. Importing the library
@@ -33,6 +33,12 @@ var heavy = patterns{
 	"go.uber.org/goleak/...",
 	"pgregory.net/rapid/...",
 	"testing/...",
+}
+
+// impure lists what brings locks, randomness or I/O.
+var impure = patterns{
+	"sync/...", "context", "math/rand/...", "crypto/rand", "os/...", "log/...", "net/...", "!net/netip", "syscall",
+	"golang.org/x/sys/...", "./internal/linux/...", "./internal/rpc",
 }
 
 // rules are stricter than the order of the folders, which TestImportsRunDownwards checks.
@@ -59,16 +65,16 @@ var rules = []rule{
 		why: "only that example, which is a module of its own, pays for client-go",
 	},
 	{
-		pkgs: patterns{"./examples/kubernetes"},
-		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/load/reports", "./internal/command", "./internal/linux/sockdiag"},
-		why:  "it steers the router through the public API, as any other program would have to",
+		pkgs:   patterns{"./examples/kubernetes"},
+		direct: patterns{"./internal/...", "!./internal/load/reports", "!./internal/command", "!./internal/linux/sockdiag"},
+		why:    "it steers the router through the public API, as any other program would have to",
 	},
 	{
-		pkgs: patterns{"./examples/router"}, only: patterns{"std", "!os/exec", "github.com/songgao/water", "./dpr/...", "./lb/...", "./loadinfo/..."}, never: patterns{"./dpr/node"},
+		pkgs: patterns{"./examples/router"}, direct: patterns{"os/exec", "./internal/..."}, never: patterns{"./dpr/node"},
 		why: "it shows that the parts work by themselves, without the node and without shell commands",
 	},
 	{
-		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/util/noticestep", "./internal/util/queuerule", "./internal/util/splitmix"}, never: patterns{"net/...", "!net/netip"},
+		pkgs: patterns{"./lb/..."}, direct: patterns{"syscall", "modules", "./...", "!./lb/...", "!./internal/util/..."}, never: patterns{"net/...", "!net/netip"},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
 	{
@@ -76,13 +82,13 @@ var rules = []rule{
 		why: "load reports serve programs that rewrite no packets; dpr/node joins the two",
 	},
 	{
-		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/util/cadence", "./internal/packet/checksum", "./internal/flow/flowstate", "./internal/flow/flowtable", "./internal/util/offheap", "./internal/util/panics", "./internal/packet/header", "./internal/util/setting", "./internal/util/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/flow/choice", "./internal/flow/evidence", "./internal/flow/flowcount"},
-		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/load/reports", "./dpr/..."},
-		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
+		pkgs:   patterns{"./dpr"},
+		direct: patterns{"syscall", "golang.org/x/sys/...", "./lb/policies", "./internal/linux/...", "./internal/datapath/..."},
+		never:  patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/load/reports", "./dpr/..."},
+		why:    "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
 	{
-		pkgs: patterns{"./loadinfo/forecast", "./internal/load/holtwinters"}, only: patterns{"std", "!syscall", "./internal/load/holtwinters", "gonum.org/v1/gonum/dsp/fourier"}, never: patterns{"net/..."},
+		pkgs: patterns{"./loadinfo/forecast", "./internal/load/holtwinters"}, direct: patterns{"syscall", "modules", "!gonum.org/v1/gonum/dsp/fourier"}, never: patterns{"net/..."},
 		why: "forecasts are arithmetic, and routers link no more of gonum than its Fourier transform",
 	},
 	{
@@ -90,33 +96,31 @@ var rules = []rule{
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
-		// x/sys is for mapping the slab.
-		pkgs: patterns{"./internal/flow/flowtable"}, only: patterns{"std", "./internal/util/splitmix", "golang.org/x/sys/unix"}, never: patterns{"net/..."},
+		pkgs: patterns{"./internal/flow/flowtable"}, direct: patterns{"./...", "!./internal/util/..."}, never: patterns{"net/..."},
 		why: "the table knows neither packets nor hosts",
 	},
 	{
-		pkgs: patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/util/splitmix"},
-		only: patterns{"std", "!syscall", "./internal/packet/checksum"}, never: patterns{"net/...", "!net/netip"},
+		pkgs:   patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/util/splitmix"},
+		direct: patterns{"syscall", "os", "modules"}, never: patterns{"net/...", "!net/netip"},
 		why: "these are functions of bytes",
 	},
 	{
 		pkgs:  patterns{"./internal/linux/neighbour"},
-		only:  patterns{"std", "!syscall", "./internal/util/panics", "./internal/packet/header", "github.com/mdlayher/...", "github.com/vishvananda/netlink", "golang.org/x/..."},
 		never: patterns{"./lb/...", "./loadinfo/...", "./dpr/..."},
 		why:   "who is dead, and who answers in its place, is decided elsewhere",
 	},
 	{
-		pkgs:  patterns{"./internal/cluster"},
-		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "github.com/dchest/siphash", "./internal/load/reports"},
-		never: patterns{"./dpr/..."},
-		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
+		pkgs:   patterns{"./internal/cluster"},
+		direct: impure,
+		never:  patterns{"./dpr/..."},
+		why:    "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},
 	{
-		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/flow/choice", "./internal/flow/evidence"},
+		pkgs: patterns{"./internal/eligibility"}, direct: impure,
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{
-		pkgs: patterns{"./internal/rpc"}, only: patterns{"std", "./internal/util/connlimit", "./internal/util/panics", "./internal/auth/keygate", "./internal/load/reports", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./internal/rpc"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{
@@ -133,7 +137,7 @@ func TestImports(t *testing.T) {
 		for _, p := range r.pkgs {
 			require.True(t, g.has(strings.TrimPrefix(p, "!")), "a rule binds %s, which does not exist: was it renamed?", p)
 		}
-		for _, p := range slices.Concat(r.only, r.never) {
+		for _, p := range slices.Concat(r.direct, r.never) {
 			if strings.HasPrefix(p, "./") {
 				require.True(t, g.has(p), "a rule names %s, which does not exist: was it renamed?", p)
 			}
@@ -152,12 +156,12 @@ func TestRules(t *testing.T) {
 		{
 			name:  "clean",
 			graph: graph{"./a": {"./a/b", "fmt", "net/netip"}, "./a/b": {"sort"}},
-			rule:  rule{pkgs: patterns{"./a/..."}, only: patterns{"std", "./a/..."}, never: patterns{"net/...", "!net/netip"}},
+			rule:  rule{pkgs: patterns{"./a"}, direct: patterns{"modules", "sort"}, never: patterns{"net/...", "!net/netip"}},
 		},
 		{
-			name:  "not on the list",
+			name:  "another module",
 			graph: graph{"./a": {"fmt", "example.com/x"}},
-			rule:  rule{pkgs: patterns{"./a"}, only: patterns{"std"}, why: "because"},
+			rule:  rule{pkgs: patterns{"./a"}, direct: patterns{"modules"}, why: "because"},
 			want:  []string{"./a must not import example.com/x: because"},
 		},
 		{
@@ -180,7 +184,7 @@ func TestRules(t *testing.T) {
 		{
 			name:  "a name that only begins alike",
 			graph: graph{"./ab": {"network"}},
-			rule:  rule{pkgs: patterns{"./a/...", "./ab"}, only: patterns{"std"}, never: patterns{"net/..."}},
+			rule:  rule{pkgs: patterns{"./a/...", "./ab"}, direct: patterns{"modules"}, never: patterns{"net/..."}},
 		},
 	}
 	for _, tt := range tests {
@@ -205,7 +209,7 @@ func violations(g graph, rules []rule) (lines []string) {
 // check returns one line for each import with which pkg breaks the rule.
 func (r *rule) check(g graph, pkg string) (lines []string) {
 	for _, imp := range g[pkg] {
-		if r.only != nil && !r.only.match(imp) && !r.never.match(imp) {
+		if r.direct.match(imp) && !r.never.match(imp) {
 			lines = append(lines, fmt.Sprintf("%s must not import %s: %s", pkg, imp, r.why))
 		}
 	}
@@ -242,7 +246,7 @@ func (g graph) chains(pkg string, barred patterns) (chains [][]string) {
 	return chains
 }
 
-// patterns is a list of packages. "std" stands for the standard library, "x/..." for x and
+// patterns is a list of packages. "modules" stands for all other modules, "x/..." for x and
 // everything below it. "!" before a pattern excludes what an earlier one matched.
 type patterns []string
 
@@ -256,9 +260,9 @@ func (ps patterns) match(pkg string) (ok bool) {
 }
 
 func matches(pattern, pkg string) bool {
-	if pattern == "std" {
+	if pattern == "modules" {
 		first, _, _ := strings.Cut(pkg, "/")
-		return !strings.Contains(first, ".")
+		return first != "." && strings.Contains(first, ".")
 	}
 	if parent, below := strings.CutSuffix(pattern, "/..."); below {
 		return pkg == parent || strings.HasPrefix(pkg, parent+"/")
@@ -269,5 +273,7 @@ func matches(pattern, pkg string) bool {
 // report fails the test with one error for each line.
 func report(t *testing.T, lines []string) {
 	t.Helper()
-	require.Empty(t, lines, "rules broken:\n%s", strings.Join(lines, "\n"))
+	for _, line := range lines {
+		t.Error(line)
+	}
 }

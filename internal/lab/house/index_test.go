@@ -57,8 +57,8 @@ var (
 	notProse = regexp.MustCompile(`\.(svg|csv|sum)$|/uplot/|/testdata/`)
 )
 
-// readIndex reads a tree. module is the path of its Go module.
-func readIndex(t *testing.T, tree fs.FS, module string) *index {
+// readIndex reads a tree. module is the path of its Go module, and topLevel has the names at its top that belong to it.
+func readIndex(t *testing.T, tree fs.FS, module string, topLevel []string) *index {
 	t.Helper()
 	x := &index{
 		paths:       make(map[string]bool),
@@ -68,7 +68,7 @@ func readIndex(t *testing.T, tree fs.FS, module string) *index {
 		words:       make(map[string]bool),
 		rows:        make(map[string]bool),
 	}
-	for _, file := range listFiles(t, tree) {
+	for _, file := range listFiles(t, tree, topLevel) {
 		x.addPath(file)
 		if notProse.MatchString(file) {
 			continue
@@ -92,7 +92,7 @@ func readIndex(t *testing.T, tree fs.FS, module string) *index {
 }
 
 // listFiles returns the files of a tree, without those that somebody has left at its top level.
-func listFiles(t *testing.T, tree fs.FS) (files []string) {
+func listFiles(t *testing.T, tree fs.FS, topLevel []string) (files []string) {
 	t.Helper()
 	require.NoError(t, fs.WalkDir(tree, ".", func(name string, d fs.DirEntry, err error) error {
 		top, _, _ := strings.Cut(name, "/")

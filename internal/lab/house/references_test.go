@@ -17,7 +17,7 @@ import (
 // Comments and documents name only what exists, as far as referenceKinds can tell a name from prose. A single word in a
 // comment is not checked unless it is a doc link, and neither are the names in other modules.
 func TestReferencesResolve(t *testing.T) {
-	report(t, readIndex(t, os.DirFS(root), modulePath(t)).findBroken())
+	report(t, readIndex(t, os.DirFS(root), modulePath(t), topNames(t)).findBroken())
 }
 
 // notOurs lists what looks like a reference to this tree, and is none. A package or a variable stands for all exported
@@ -236,7 +236,7 @@ func TestBrokenReferencesAreFound(t *testing.T) {
 				tt.file: {Data: []byte(tt.text)},
 			}
 			var broken []string
-			for _, line := range readIndex(t, tree, "example.com/m").findBroken() {
+			for _, line := range readIndex(t, tree, "example.com/m", []string{".ci", "docs", "dpr", "examples", "internal"}).findBroken() {
 				place, rest, _ := strings.Cut(line, " ")
 				require.Equal(t, tt.file+":1:", place)
 				broken = append(broken, strings.Fields(rest)[0])

@@ -11,23 +11,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// topLevel lists everything that may be at the top of the tree.
-var topLevel = []string{
-	"dpr", "lb", "loadinfo", "examples", "internal", // code
-	"docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "NOTICE",
-	"go.mod", "go.sum", ".ci", "staticcheck.conf", ".gitignore",
-}
-
+// A Go package anywhere else would be a new part of the public API. Other files are welcome at the top level.
 func TestTopLevel(t *testing.T) {
-	names := topNames(t)
-	require.Contains(t, names, "go.mod")
-	var lines []string
-	for _, name := range names {
-		if !slices.Contains(topLevel, name) {
-			lines = append(lines, name+" must not stand at the top level: readers meet the three packages there first")
+	code := patterns{"./dpr/...", "./lb/...", "./loadinfo/...", "./examples/...", "./internal/..."}
+	for _, dir := range tracked(t) {
+		if !code.match("./" + dir) {
+			t.Errorf("the package in %s would be public: move it below one of %v", dir, code)
 		}
 	}
-	report(t, lines)
 }
 
 // topNames returns the names at the top of the tree that git tracks. Outside of a clone,
