@@ -1,0 +1,26 @@
+# The short run of CONTRIBUTING.md, with and without root. .ci/run has all other tests.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: go.mod
+      - name: without root
+        run: go test ./...
+      - name: as root
+        run: sudo env PATH="$PATH" go test ./...
