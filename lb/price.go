@@ -16,8 +16,9 @@ func (h *Host) IsFartherThan(other *Host) bool { return h.Price-other.Price > ot
 // [Snapshot.Watch] first. The policy Spillover applies this rule, so most programs need not call it.
 //
 // For example, a host gets 40 connections a second. Its peer answers in 100 ms, and costs 90 ms more. If the host were
-// as quick as the peer, 4 requests would wait there, and up to 7 would be chance. Each further one is a delay of 25 ms,
-// so the price is worth 4 of them. The peer therefore gets the clients that find more than 11 requests waiting.
+// as quick as the peer, 4 requests would wait there. Each further one is a delay of 25 ms, so the price is worth 4 of
+// them. The peer therefore gets the clients that find more than 8 requests waiting. However low the price is, they must
+// find more than 7, since so many could be chance.
 //
 // Source: Little, "A Proof for the Queuing Formula: L = λW", Operations Research 9(3), 1961.
 func (h *Host) RoomBeforeSpillover(peer *Host) int {
@@ -31,7 +32,8 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 
 	// Averages alone would swing. The present queue decides, so spillover ends as soon as that is gone.
 	load := h.presentLoad()
-	tolerable := queuerule.Limit(h.arrivalsIn(peer.MeanWait)) + h.arrivalsIn(price)
+	expected := h.arrivalsIn(peer.MeanWait)
+	tolerable := max(queuerule.Limit(expected), expected+h.arrivalsIn(price))
 	untilWorthwhile := tolerable + 1 - load.Waiting
 	untilRelief := queuerule.RoomBeforeRelief(load, peer.presentLoad())
 	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))

@@ -35,11 +35,15 @@ func TestFarPeersGetOnlyTheSpillover(t *testing.T) {
 		change func(h []lb.Host)
 		want   int
 	}{
-		"a queue":                    {func([]lb.Host) {}, nearer},
-		"as many, all in progress":   {func(h []lb.Host) { h[here].Rate, h[here].MeanWait = 150, 200*ms }, here},
-		"a burst":                    {func(h []lb.Host) { h[here].MeanWait = 100 * ms }, here},
-		"a queue below the price":    {func(h []lb.Host) { counter(h[here].Waiting).Store(11) }, here},
-		"a queue just above it":      {func(h []lb.Host) { counter(h[here].Waiting).Store(12) }, nearer},
+		"a queue":                  {func([]lb.Host) {}, nearer},
+		"as many, all in progress": {func(h []lb.Host) { h[here].Rate, h[here].MeanWait = 170, 175*ms }, here},
+		"a burst":                  {func(h []lb.Host) { h[here].MeanWait = 100 * ms }, here},
+		"a queue below the price":  {func(h []lb.Host) { counter(h[here].Waiting).Store(8) }, here},
+		"a queue just above it":    {func(h []lb.Host) { counter(h[here].Waiting).Store(9) }, nearer},
+		"a queue above a low price, which may be chance": {func(h []lb.Host) {
+			h[nearer].Price = 15 * ms
+			counter(h[here].Waiting).Store(7)
+		}, here},
 		"no waits, as with UDP":      {func(h []lb.Host) { h[here].Waiting, h[here].MeanWait = lb.Gauge{}, 0 }, here},
 		"this host drains":           {func(h []lb.Host) { h[here].Flags |= lb.Draining }, nearer},
 		"the nearer peer drains":     {func(h []lb.Host) { h[nearer].Flags |= lb.Draining }, farthest},
