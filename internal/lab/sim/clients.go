@@ -47,6 +47,7 @@ type clients struct {
 	entry              entry
 	service            service
 	crowd              Crowd
+	crowded            int // the number of hosts that the crowd dials
 	requests           int // the mean for a connection
 	think              float64
 	gap                time.Duration // mean time between arrivals
@@ -56,6 +57,10 @@ func newClients(sc *Scenario) *clients {
 	c := &clients{
 		arrivals: stream(sc.Seed, 1), services: stream(sc.Seed, 2), crowd: sc.Crowd, requests: sc.Requests, think: sc.Think,
 		gap: time.Duration(float64(time.Second) / (sc.rate() * sc.Crowd.Times)),
+	}
+	c.crowded = 1
+	if sc.Sites > 0 {
+		c.crowded = sc.Hosts / sc.Sites
 	}
 	c.service, _ = parseService(sc.Service)
 	c.entry, _ = parseEntry(sc.Entry, sc.Hosts)
@@ -75,7 +80,7 @@ func (c *clients) dial(now time.Duration) (entry int, work time.Duration, arrive
 	work = time.Duration(c.service(c.services) * float64(time.Second))
 	if extra {
 		at := now.Seconds() - c.crowd.At
-		return 0, work, at >= 0 && at < c.crowd.For
+		return entry % c.crowded, work, at >= 0 && at < c.crowd.For
 	}
 	return entry, work, true
 }

@@ -48,13 +48,15 @@ type service func(r *rand.Rand) float64
 
 func parseService(text string) (service, error) {
 	s, err := parseSpec("service", text, map[string]map[string]float64{
-		"exp": {}, "fixed": {}, "pareto": {"alpha": 1.5}, "bimodal": {"share": 0.1, "ratio": 10},
+		"exp": {}, "fixed": {}, "uniform": {}, "pareto": {"alpha": 1.5}, "bimodal": {"share": 0.1, "ratio": 10},
 	})
 	switch s.name {
 	case "exp":
 		return (*rand.Rand).ExpFloat64, nil
 	case "fixed":
 		return func(*rand.Rand) float64 { return 1 }, nil
+	case "uniform":
+		return func(r *rand.Rand) float64 { return 0.5 + r.Float64() }, nil
 	case "pareto":
 		return pareto(s.params["alpha"])
 	case "bimodal":

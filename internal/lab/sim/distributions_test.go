@@ -15,6 +15,7 @@ func TestServices(t *testing.T) {
 	}{
 		{"exp", 1, 0.03},
 		{"fixed", 0, 0},
+		{"uniform", 1.0 / 12, 0.002},
 		{"pareto:alpha=4", 1.0 / 8, 0.02},
 		{"bimodal:share=0.1,ratio=10", 10.9/(1.9*1.9) - 1, 0.03},
 	}

@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -11,6 +12,7 @@ import (
 type conn struct {
 	arrived  time.Duration // when its current request came, or its last response ended
 	work     time.Duration // the service time that is needed at speed 1
+	detour   time.Duration // what each way through its entry host takes, if that is at another site
 	later    []Request
 	server   int32
 	balancer int32
@@ -49,6 +51,9 @@ type host struct {
 	first       int32            // the queue of waiting connections
 	last        int32
 
+	meter price.Meter // its times are real ones; see RealLifetime
+	begun uint64      // counts the connections that it has accepted
+
 	watched   bool // its notices listen for changes of conns
 	notifyDue bool // an event will call them
 
@@ -75,6 +80,11 @@ func (h *host) enqueue(c *slab[conn], i int32) {
 func (h *host) addServed(change int32, now time.Duration) {
 	h.work += time.Duration(h.served) * (now - h.changed)
 	h.served, h.changed = h.served+change, now
+}
+
+// addWaiting records that the number of requests without a response changes at now.
+func (h *host) addWaiting(change int32, now time.Duration) {
+	h.meter.Sample(int(h.waiting.Add(change)), now/stretch)
 }
 
 // takeUtilization returns the share of slots that was busy since the last report.

@@ -41,7 +41,7 @@ func (s *simulation) sendNotices(from int32, list []reports.Message) {
 		}
 		x := noticeInFlight{from: from, to: hostIndex(m.To)}
 		x.length = copy(x.data[:], m.Data)
-		s.events.push(event{s.now + lifetimes(s.sc.Hop), notice, s.notices.add(x)})
+		s.events.push(event{s.now + lifetimes(s.sc.Hop) + s.oneWay(from, x.to), notice, s.notices.add(x)})
 	}
 }
 

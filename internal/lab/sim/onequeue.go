@@ -54,7 +54,8 @@ func (s *Summary) Result() Result {
 	t := &s.tally
 	return Result{
 		Scenario: s.sc, Arrived: t.arrived, Finished: t.finished, Mean: t.sum / float64(max(t.finished, 1)),
-		P50: t.times.quantile(0.5), P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), WaitP99: t.waits.quantile(0.99),
+		P50: t.times.quantile(0.5), P90: t.times.quantile(0.9), P99: t.times.quantile(0.99), P999: t.times.quantile(0.999),
+		WaitP99: t.waits.quantile(0.99),
 	}
 }
 

@@ -22,6 +22,7 @@ const (
 	deliver             // a message arrives
 	notice              // a load notice or a watch arrives
 	notify              // a host may send notices again
+	measure             // all hosts read their meters
 	script              // an Event of the scenario
 	sample              // a point of the series
 )

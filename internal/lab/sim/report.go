@@ -77,7 +77,7 @@ func (s *simulation) sendReport(n int32) {
 	s.tally.reports += copies
 	s.tally.bytes += copies * uint64(len(s.wire)+headers)
 	for _, to := range receivers {
-		s.transmit(&r, to)
+		s.transmit(&r, n, to)
 	}
 }
 
@@ -104,15 +104,16 @@ func (s *simulation) resources(h *host) lb.Resources {
 }
 
 // transmit delivers a report to one receiver, unless it is lost.
-func (s *simulation) transmit(r *reports.Report, to int32) {
+func (s *simulation) transmit(r *reports.Report, from, to int32) {
 	if s.sc.Loss > 0 && s.random.network.Float64() < s.sc.Loss {
 		return
 	}
-	if s.sc.Delay == 0 {
+	delay := lifetimes(s.sc.Delay) + s.oneWay(from, to)
+	if delay == 0 {
 		s.view.receive(to, r)
 		return
 	}
-	s.events.push(event{s.now + lifetimes(s.sc.Delay), deliver, s.messages.add(message{r, to})})
+	s.events.push(event{s.now + delay, deliver, s.messages.add(message{r, to})})
 }
 
 func (s *simulation) deliver(i int32) {

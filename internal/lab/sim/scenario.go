@@ -43,7 +43,7 @@ type Scenario struct {
 	// Crowd is a flash crowd.
 	Crowd Crowd `json:"crowd,omitzero"`
 	// Service is the distribution of service times, with mean 1: "exp" (the default);
-	// "fixed"; "pareto:alpha=1.5"; or "bimodal:share=0.1,ratio=10", where a share of the
+	// "fixed"; "uniform", from 0.5 to 1.5; "pareto:alpha=1.5"; or "bimodal:share=0.1,ratio=10", where a share of the
 	// connections is ratio times as long as the others.
 	Service string `json:"service,omitempty"`
 	// Requests is the mean number of requests on a connection, each with a service time of its own; 0 means 1. The
@@ -120,6 +120,14 @@ type Scenario struct {
 	// response times.
 	Distance float64 `json:"distance,omitempty"`
 
+	// Sites is the number of data centres, each with an equal share of consecutive hosts; 0 means one LAN. Sites need
+	// the view "tables" with a Period, and no Routers.
+	Sites int `json:"sites,omitempty"`
+	// RoundTrip is the time of a round trip between any two sites. Replies return through the entry host, so a
+	// connection that another site serves pays it for the handshake and for each request. Reports and notices take half
+	// of it. Hosts know it from the start; for its price, see [RealLifetime].
+	RoundTrip float64 `json:"round_trip,omitempty"`
+
 	// Events are what happens to hosts, sorted by time.
 	Events []Event `json:"events,omitempty"`
 	// Samples is the number of points of Result.Series; 0 means 200.
@@ -128,7 +136,7 @@ type Scenario struct {
 
 // A Crowd is a flash crowd: it starts at At, lasts For, and multiplies the number of
 // clients by Times. The additional ones all dial the first host, as if everybody had the
-// same cached DNS answer. Zero Times means no crowd.
+// same cached DNS answer. With Scenario.Sites they dial the hosts of the first site. Zero Times means no crowd.
 type Crowd struct {
 	// At is when the crowd begins, For how long it lasts.
 	At  float64 `json:"at"`
@@ -221,7 +229,7 @@ func (sc Scenario) Validate() error {
 	_, policy := sc.policy()
 	_, service := parseService(sc.Service)
 	_, entry := parseEntry(sc.Entry, sc.Hosts)
-	return errors.Join(policy, service, entry, sc.validateCluster(), sc.validateReports(), sc.validateEvents())
+	return errors.Join(policy, service, entry, sc.validateCluster(), sc.validateReports(), sc.validateSites(), sc.validateEvents())
 }
 
 func (sc *Scenario) validateCluster() error {

@@ -17,12 +17,13 @@ func (s *simulation) enter(i int32) {
 		return
 	}
 	h.conns.Add(1)
+	h.begun++
 	s.addInSystem(+1)
 	c.serverIncarnation = h.incarnation
-	if s.sc.Distance > 0 && s.sc.Routers == 0 {
+	if handshake := lifetimes(s.sc.Distance) + 2*c.detour; handshake > 0 && s.sc.Routers == 0 {
 		s.onCountChange(c.server)
 		c.arrived += lifetimes(s.sc.Distance)
-		s.events.push(event{s.now + lifetimes(s.sc.Distance), request, i})
+		s.events.push(event{s.now + handshake, request, i})
 		return
 	}
 	s.admit(i)
@@ -36,7 +37,7 @@ func (s *simulation) admit(i int32) {
 		s.removeConn(i) // its host died
 		return
 	}
-	h.waiting.Add(1)
+	h.addWaiting(+1, s.now)
 	s.onCountChange(c.server)
 	if s.sc.Slots > 0 && int(h.served) >= s.sc.Slots {
 		h.enqueue(&s.conns, i)
@@ -67,12 +68,13 @@ func (s *simulation) finish(i int32) {
 		return
 	}
 	h.addServed(-1, s.now)
-	h.waiting.Add(-1)
-	s.tally.addFinished(s.now, s.now-c.arrived, time.Duration(float64(c.work)/h.speed))
+	h.addWaiting(-1, s.now)
+	answered := s.now + c.detour
+	s.tally.addFinished(s.now, answered-c.arrived, time.Duration(float64(c.work)/h.speed))
 	switch {
 	case len(c.later) > 0:
-		c.arrived, c.work, c.later = s.now+c.later[0].Think+lifetimes(s.sc.Distance), c.later[0].Work, c.later[1:]
-		s.events.push(event{c.arrived, request, i})
+		c.arrived, c.work, c.later = answered+c.later[0].Think+lifetimes(s.sc.Distance), c.later[0].Work, c.later[1:]
+		s.events.push(event{c.arrived + c.detour, request, i})
 		s.onCountChange(c.server)
 	case s.sc.KeepAlive > 0:
 		c.arrived, h.idle = s.now, append(h.idle, i)
@@ -164,7 +166,7 @@ func (s *simulation) killHost(h *host) {
 		s.removeConn(i)
 	}
 	h.first, h.idle = none, nil
-	h.waiting.Store(0)
+	h.addWaiting(-h.waiting.Load(), s.now)
 	for len(h.share.ends) > 0 {
 		s.removeConn(h.share.pop())
 	}

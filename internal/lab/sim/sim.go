@@ -102,6 +102,7 @@ func newSimulation(sc Scenario) (*simulation, error) {
 		random: streams{stream(sc.Seed, 3), stream(sc.Seed, 4), stream(sc.Seed, 5)}, slots: max(sc.Slots, 1),
 	}
 	s.tally.warm = lifetimes(sc.Warm)
+	s.tally.spillover = make([]uint64, sc.Sites)
 	if sc.Sharing {
 		s.slots = 1
 	}
@@ -175,6 +176,9 @@ func (s *simulation) scheduleFirstEvents() {
 	for i, e := range s.sc.Events {
 		s.events.push(event{lifetimes(e.At), script, int32(i)})
 	}
+	if s.sc.Sites > 0 { // without prices, no policy reads the waits
+		s.measureWaits()
+	}
 	if s.sc.Period == 0 {
 		return
 	}
@@ -238,6 +242,8 @@ func (s *simulation) handle(e event) {
 		s.report(e.arg)
 	case deliver:
 		s.deliver(e.arg)
+	case measure:
+		s.measureWaits()
 	case script:
 		s.applyEvent(s.sc.Events[e.arg])
 	case sample:
@@ -264,19 +270,24 @@ func (s *simulation) arrive() {
 		s.count(&s.tally.refused, 1)
 		return
 	}
+	detour := s.oneWay(c.ownHost, server)
 	i := s.conns.add(conn{
 		arrived: s.now, work: work, later: later, server: server, balancer: c.number, balancerIncarnation: s.incarnationOf(c.number),
+		detour: detour,
 	})
 	if server == c.ownHost {
 		s.enter(i)
 		return
 	}
 	s.count(&s.tally.redirected, 1)
+	if site := s.sc.siteOf(int(server)); site != s.sc.siteOf(int(c.ownHost)) {
+		s.count(&s.tally.spillover[site], 1)
+	}
 	if s.sc.Correction != "none" {
 		s.view.addConns(c, server, +1)
 	}
-	if s.sc.Hop > 0 {
-		s.events.push(event{s.now + lifetimes(s.sc.Hop), reach, i})
+	if delay := lifetimes(s.sc.Hop) + detour; delay > 0 {
+		s.events.push(event{s.now + delay, reach, i})
 		return
 	}
 	s.enter(i)

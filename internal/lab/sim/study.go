@@ -33,6 +33,10 @@ type Targets struct {
 	// P99OfDNS is a ratio to the 99th percentile without a balancer. With Scenario.Unanswered it also applies to plain
 	// least connections.
 	P99OfDNS float64 `json:"p99_of_dns,omitempty"`
+	// P90OfDNS is a ratio to the 90th percentile without a balancer, and P90OfNoPrices to that with a policy that ignores
+	// prices. The second needs Scenario.Sites.
+	P90OfDNS      float64 `json:"p90_of_dns,omitempty"`
+	P90OfNoPrices float64 `json:"p90_of_no_prices,omitempty"`
 	// FailedBeyondDNS is the share of requests that may fail, besides those that fail with round-robin DNS alone.
 	FailedBeyondDNS float64 `json:"failed_beyond_dns,omitempty"`
 }

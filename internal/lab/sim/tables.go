@@ -76,6 +76,7 @@ func (v *tablesView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	if c.picker == nil || own.dirty && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
 		c.snapshot = own.table.Snapshot(serviceName, clock(v.now))
 		c.snapshot.Taken = origin + v.now
+		v.setPrices(c)
 		if c.ownHost != none && v.hosts[c.ownHost].notices != nil {
 			v.hosts[c.ownHost].notices.Attach(serviceName, c.snapshot, own.redirected)
 		}

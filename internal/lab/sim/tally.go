@@ -20,9 +20,12 @@ type Result struct {
 	Lost       uint64 `json:"lost"`
 	// Share is the share of Arrived that was redirected.
 	Share float64 `json:"redirected_share"`
+	// Spillover counts, for each of Scenario.Sites, the connections that other sites redirected to it.
+	Spillover []uint64 `json:"spillover,omitempty"`
 	// Mean and the quantiles are response times, from dialling or a later request to the end of the response.
 	Mean float64 `json:"mean"`
 	P50  float64 `json:"p50"`
+	P90  float64 `json:"p90"`
 	P99  float64 `json:"p99"`
 	P999 float64 `json:"p99.9"`
 	// WaitP99 is the 99th percentile of the response time less the service time.
@@ -63,7 +66,7 @@ type tally struct {
 	arrived, redirected, refused, lost, finished uint64
 	sum                                          float64
 	times, waits                                 histogram
-	tail                                         []uint64
+	tail, spillover                              []uint64
 	reports, bytes, notices                      uint64
 	series                                       []Point
 
@@ -142,8 +145,9 @@ func (s *simulation) result() Result {
 	r := Result{
 		Scenario: s.sc, Arrived: t.arrived, Finished: t.finished, Redirected: t.redirected,
 		Refused: t.refused, Lost: t.lost, Share: float64(t.redirected) / float64(max(t.arrived, 1)),
-		Notices: float64(t.notices) / float64(max(t.arrived, 1)),
-		Mean:    t.sum / float64(max(t.finished, 1)), P50: t.times.quantile(0.5),
+		Spillover: t.spillover,
+		Notices:   float64(t.notices) / float64(max(t.arrived, 1)),
+		Mean:      t.sum / float64(max(t.finished, 1)), P50: t.times.quantile(0.5), P90: t.times.quantile(0.9),
 		P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), WaitP99: t.waits.quantile(0.99), InSystem: t.area / counted,
 		Tail: t.shares(), Reports: t.reports, ReportBytes: t.bytes,
 		ReportRate: float64(t.bytes) / float64(s.sc.Hosts) / s.now.Seconds(), Series: t.series,

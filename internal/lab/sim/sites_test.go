@@ -1,0 +1,54 @@
+package sim
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Thirty hosts are at three sites, 30 ms apart. For ten seconds the first site gets 1.6 times what it can serve.
+// Each host has more near peers than it watches.
+func TestOverloadedSiteSpillsOver(t *testing.T) {
+	t.Parallel()
+	measure := func(policy string, from, to float64) (r Result, spilled float64) {
+		r = run(t, Scenario{
+			Hosts: 30, Sites: 3, RoundTrip: 0.3, Slots: 4, Load: 0.4, Period: 5, Least: 0.5, Rebuild: 0.5, Hop: 0.002,
+			Crowd: Crowd{At: 30, For: 100, Times: 2}, Policy: policy, Warm: from, Length: to,
+		})
+		t.Logf("%s from %g to %g: %d connections, %d redirected, %v to other sites, 90th percentile %.1f",
+			policy, from, to, r.Arrived, r.Redirected, r.Spillover, r.P90)
+		return r, float64(r.Spillover[0]+r.Spillover[1]+r.Spillover[2]) / float64(r.Arrived)
+	}
+	const priced, free = "least-connections", "least-connections:price=ignore"
+
+	during, spilled := measure(priced, 60, 130)
+	require.InDelta(t, 0.25, spilled, 0.05, "the excess is a quarter of all connections")
+	require.Zero(t, during.Spillover[0])
+	require.InEpsilon(t, during.Spillover[1], during.Spillover[2], 0.25, "both other sites help")
+	alone, _ := measure("stay", 60, 130)
+	require.Less(t, during.P90, alone.P90/4)
+
+	_, spilled = measure(priced, 140, 200)
+	require.Less(t, spilled, 0.005, "from a second after the crowd on")
+	_, spilled = measure(free, 140, 200)
+	require.Greater(t, spilled, 0.2, "the control")
+}
+
+func TestDetourTakesItsRoundTrips(t *testing.T) {
+	t.Parallel()
+	sc := Scenario{Hosts: 2, Sites: 2, RoundTrip: 0.5, Slots: 50, Load: 0.1, Period: 5, Entry: "one", Service: "fixed", Weights: []int{0, 1}, Length: 50}
+	near(t, 2, run(t, sc).Mean, 0.001, "a handshake and a request")
+	sc.Requests = 5
+	near(t, 1.5, run(t, sc).P50, 0.005, "a later request")
+}
+
+func TestInvalidSites(t *testing.T) {
+	for says, sc := range map[string]Scenario{
+		"give their number": {RoundTrip: 1},
+		"divided evenly":    {Sites: 3, Period: 1},
+		"give a period":     {Sites: 2},
+		"round_trip: -1":    {Sites: 2, Period: 1, RoundTrip: -1},
+	} {
+		require.ErrorContains(t, sc.Validate(), says)
+	}
+}
