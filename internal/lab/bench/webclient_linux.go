@@ -39,11 +39,6 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		return err
 	}
 	distance := realTime(toDuration(r.Scenario.Distance))
-	if distance > 0 {
-		if err := delayPackets(r.Targets, distance); err != nil {
-			return fmt.Errorf("delaying the clients' packets: %w", err)
-		}
-	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	// No deadline: a dial would fail by it before the context does.

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -51,7 +52,8 @@ func (c *webCluster) close() error {
 // routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
 // built again.
 func routerSettings(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Download, sc.Userspace, sc.Protocol)
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Download, sc.Userspace, sc.Protocol,
+		sc.Sites, sc.RoundTrip)
 }
 
 // newWebCluster returns when all routers can redirect. They are set up for a balancer, such as byTUN.
@@ -69,6 +71,17 @@ func newWebCluster(ctx context.Context, sc sim.Scenario, balancer string) (*webC
 }
 
 func (c *webCluster) build() error {
+	if c.sc.Sites > 0 {
+		if err := c.moveToSites(); err != nil {
+			return err
+		}
+	}
+	if c.sc.Distance > 0 {
+		everywhere := netip.PrefixFrom(netip.IPv4Unspecified(), 0)
+		if err := c.client.Delay("lo", realTime(toDuration(c.sc.Distance)), everywhere); err != nil {
+			return err
+		}
+	}
 	for i := range c.Hosts {
 		if err := c.startServer(i); err != nil {
 			return err
@@ -78,6 +91,21 @@ func (c *webCluster) build() error {
 		return err
 	}
 	return c.startProxy()
+}
+
+// moveToSites makes the hosts rented machines, behind source filters. The client is equally far from all.
+func (c *webCluster) moveToSites() error {
+	gateway := port(0, 253)
+	router, err := c.AddRouter("gateway", gateway)
+	if err != nil {
+		return err
+	}
+	var sites []lab.Site
+	for hosts := range slices.Chunk(c.Hosts, c.sc.Hosts/c.sc.Sites) {
+		sites = append(sites, lab.Site{Hosts: hosts, FiltersSources: true})
+	}
+	roundTrip := func(int, int) time.Duration { return realTime(toDuration(c.sc.RoundTrip)) }
+	return errors.Join(c.MoveToSites(router, sites, roundTrip), c.client.AddDefaultRoutes(gateway))
 }
 
 func (c *webCluster) startServer(i int) error {
@@ -236,7 +264,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom, byConns, byChecked, byOwnLoad, byTUN:
+	case byCarom, byConns, byNoPrices, byChecked, byOwnLoad, byTUN:
 		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, c.haproxy.PID())

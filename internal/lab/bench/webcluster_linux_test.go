@@ -26,6 +26,11 @@ func TestWebCluster(t *testing.T) {
 	bulk.Length = 7
 	t.Run("downloads in user space", func(t *testing.T) { testWebCluster(t, bulk) })
 	t.Run("short", func(t *testing.T) { testWebCluster(t, sc) })
+	rented := sc
+	rented.Sites = 2
+	rented.RoundTrip = 0.1
+	rented.Distance = 0.1
+	t.Run("sites", func(t *testing.T) { testWebCluster(t, rented) })
 	sc.Requests, sc.KeepAlive, sc.Protocol, sc.Events = 2, 5, "HTTP/2", []sim.Event{{At: 6, What: "reload"}}
 	t.Run("keep-alive", func(t *testing.T) { testWebCluster(t, sc) })
 }

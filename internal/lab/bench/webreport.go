@@ -25,7 +25,13 @@ Unless a scenario says otherwise, each host serves eight requests at a time, and
 
 const evaluationResults = `## Results
 
-Most scenarios with a target run five times, and the tables show the medians. The summary takes a ratio within each run first, so it can differ from the ratio of two medians. The balancers alternate; with keep-alive they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
+Most scenarios with a target run five times, and the tables show the medians. The summary takes a ratio within each run first, so it can differ from the ratio of two medians. The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
+
+`
+
+const evaluationSites = `## Rented machines
+
+Here each of three hosts has a subnet of its own, behind a source filter, so replies return through the entry host. Service times vary by half. *Without prices* is the policy ` + "`least-connections:price=ignore`. With `zipf:s=1.6`" + `, two thirds of the clients dial one host.
 
 `
 
@@ -111,9 +117,15 @@ func (e *evaluation) write(out string) error {
 	e.writeResults(&b, "99th percentile of the wait, ms", []string{byDNS, byHAProxy, byHTTPMode, byCarom, byOneQueue}, waitOf)
 	e.writeUserspace(&b)
 	e.writeCosts(&b)
-	for i := range studies {
-		studies[i].describe(&b)
+	var atSites []webStudy
+	for _, s := range studies {
+		if s.Scenario.Sites > 0 {
+			atSites = append(atSites, s)
+		} else {
+			s.describe(&b)
+		}
 	}
+	writeSites(&b, atSites)
 	b.WriteString(evaluationTail)
 	return os.WriteFile(filepath.Join(out, "EVALUATION.md"), b.Bytes(), 0o644)
 }
@@ -142,6 +154,8 @@ func (s *webStudy) targets() (rows [][]string) {
 		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(byHAProxy, p99Of))
 		add("99th percentile of the wait ÷ HAProxy's", s.Targets.WaitP99, ratio(byHAProxy, waitOf))
 		add("99th percentile ÷ that of DNS alone", s.Targets.P99OfDNS, ratio(byDNS, p99Of))
+		add("90th percentile ÷ that of DNS alone", s.Targets.P90OfDNS, ratio(byDNS, p90Of))
+		add("90th percentile ÷ that without prices", s.Targets.P90OfNoPrices, ratio(byNoPrices, p90Of))
 		if c.Scenario.Unanswered != "" {
 			add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
 		}
@@ -185,7 +199,7 @@ func (c *webCell) cost(balancer string) cost {
 func (e *evaluation) writeCosts(b *bytes.Buffer) {
 	lines := [][]string{{"per request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
 	for s, c := range e.listedCells() {
-		if isSimulatedOnly(c.Scenario) || c.Scenario.KeepAlive > 0 {
+		if isSimulatedOnly(c.Scenario) || runsAtOnce(c.Scenario) {
 			continue
 		}
 		dns, central, carom := c.cost(byDNS), c.cost(byHAProxy), c.cost(byCarom)
@@ -195,6 +209,32 @@ func (e *evaluation) writeCosts(b *bytes.Buffer) {
 		})
 	}
 	writeTable(b, lines)
+}
+
+// writeSites writes the section of the studies that have sites.
+func writeSites(b *bytes.Buffer, studies []webStudy) {
+	if len(studies) == 0 {
+		return
+	}
+	b.WriteString(evaluationSites)
+	lines := [][]string{{"90th percentile, ms (redirected)"}}
+	for _, w := range siteBalancers {
+		lines[0] = append(lines[0], w.name)
+	}
+	for _, s := range studies {
+		for _, c := range s.Cells {
+			line := []string{s.label(c)}
+			for _, w := range siteBalancers {
+				p90 := extract(c.results(w.name), p90Of).median()
+				line = append(line, fmt.Sprintf("%s (%.0f %%)", formatNumber(p90), 100*c.cost(w.name).Redirected))
+			}
+			lines = append(lines, line)
+		}
+	}
+	writeTable(b, lines)
+	for _, s := range studies {
+		s.describe(b)
+	}
 }
 
 // listedCells iterates over the cells that the tables show. One load is enough, since the plot has the others.

@@ -54,7 +54,7 @@ func estimateDuration(studies []webStudy) (sum time.Duration) {
 	for _, s := range studies {
 		for _, c := range s.Cells {
 			length := realTime(toDuration(c.Scenario.Length))
-			if c.Scenario.KeepAlive > 0 {
+			if runsAtOnce(c.Scenario) {
 				sum += time.Duration(len(c.Seeds)) * (length + betweenRuns)
 			} else if !isSimulatedOnly(c.Scenario) {
 				sum += time.Duration(len(c.Seeds)*(len(balancersFor(c.Scenario))-1)+1) * (length + betweenRuns)
@@ -119,7 +119,7 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if cells[0].Scenario.KeepAlive > 0 {
+	if runsAtOnce(cells[0].Scenario) {
 		return measureAtOnce(ctx, name, cells)
 	}
 	c, err := newWebCluster(ctx, cells[0].Scenario, byCarom)
@@ -151,14 +151,13 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	return nil
 }
 
-// measureAtOnce gives each balancer a cluster of its own, and runs them at the same time. Runs with keep-alive are long,
-// and need little processor time. Their servers share a process, so their costs mean nothing.
+// measureAtOnce gives each balancer a cluster of its own, and runs them at the same time.
 func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err error) {
 	list := balancersFor(cells[0].Scenario)
 	clusters, errs := make([]*webCluster, len(list)), make([]error, len(list))
 	for i, w := range list {
 		sc := cells[0].Scenario
-		if w.name == byConns {
+		if w.name == byConns || w.name == byNoPrices {
 			w.adapt(&sc)
 		}
 		if clusters[i], err = newWebCluster(ctx, sc, w.name); err != nil {

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/lab/sim"
 )
@@ -23,6 +24,7 @@ const (
 	byHTTPMode = "HAProxy in HTTP mode"
 	byCarom    = "carom"
 	byConns    = "carom by connections alone"
+	byNoPrices = "carom without prices"
 	byChecked  = "carom with a check"
 	byOwnLoad  = "carom with Service.Load"
 	byTUN      = "carom in user space"
@@ -35,12 +37,22 @@ var balancers = []balancer{
 	{byCarom, func(*sim.Scenario) {}},
 }
 
+// siteBalancers lack HAProxy, whose results would depend on the site that it is at.
+var siteBalancers = []balancer{
+	{byDNS, func(sc *sim.Scenario) { sc.Policy = "stay" }},
+	{byNoPrices, func(sc *sim.Scenario) { sc.Policy = "least-connections:price=ignore" }},
+	{byCarom, func(*sim.Scenario) {}},
+}
+
 func useProxy(sc *sim.Scenario) {
 	sc.Policy, sc.Routers, sc.Period, sc.Least, sc.Hop = "least-connections", 1, 0, 0, 0
 }
 
 // balancersFor returns the balancers that a scenario compares. HAProxy's modes choose differently only with keep-alive.
 func balancersFor(sc sim.Scenario) []balancer {
+	if sc.Sites > 0 {
+		return slices.Clone(siteBalancers)
+	}
 	list := slices.Clone(balancers)
 	if sc.Failing > 0 {
 		list = append(list, balancer{byChecked, func(*sim.Scenario) {}}) // the simulator has no checks
@@ -63,7 +75,7 @@ func balancersFor(sc sim.Scenario) []balancer {
 }
 
 // timeUnit is the simulator's unit of time in a real cluster: the mean duration of a request.
-const timeUnit = 100e-3 // seconds
+const timeUnit = float64(sim.RealLifetime) / float64(time.Second) // seconds
 
 // maxWaiting limits the waiting requests at the end of a run, since each needs sockets.
 const maxWaiting = 4000
@@ -149,6 +161,10 @@ func checkRunnable(sc sim.Scenario) error {
 // isSimulatedOnly reports whether a scenario has more hosts than one machine can run.
 func isSimulatedOnly(sc sim.Scenario) bool { return sc.Hosts > 32 }
 
+// runsAtOnce reports whether a scenario's balancers run at the same time, on a cluster each. Runs with keep-alive or
+// sites are long, and need little processor time. Their servers share a process, so their costs mean nothing.
+func runsAtOnce(sc sim.Scenario) bool { return sc.KeepAlive > 0 || sc.Sites > 0 }
+
 // A webStudy is a scenario file with its results.
 type webStudy struct {
 	sim.Study
@@ -202,6 +218,7 @@ func extract[T any](results []T, of func(T) float64) (s samples) {
 
 func cpuOf(c cost) float64          { return c.CPU }
 func medianOf(r sim.Result) float64 { return r.P50 * timeUnit * 1e3 }
+func p90Of(r sim.Result) float64    { return r.P90 * timeUnit * 1e3 }
 func p99Of(r sim.Result) float64    { return r.P99 * timeUnit * 1e3 }
 func waitOf(r sim.Result) float64   { return r.WaitP99 * timeUnit * 1e3 }
 

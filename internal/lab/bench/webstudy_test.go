@@ -47,7 +47,7 @@ func testEvaluation(t *testing.T, short bool) {
 	for i := range studies {
 		for _, c := range studies[i].Cells {
 			for k, seed := range c.Seeds {
-				r := sim.Result{Scenario: c.Scenario, Finished: 900, P50: 0.7, P99: 5, WaitP99: 2}
+				r := sim.Result{Scenario: c.Scenario, Finished: 900, P50: 0.7, P90: 3, P99: 5, WaitP99: 2}
 				r.Scenario.Seed = seed
 				for _, w := range balancersFor(c.Scenario) {
 					c.Simulated[w.name] = append(c.Simulated[w.name], r)
@@ -69,6 +69,7 @@ func testEvaluation(t *testing.T, short bool) {
 	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
 	require.Regexp(t, `(?s)HAProxy in HTTP mode.*Reload, HTTP/1.1 +\|( +200 \|){5}`, string(text))
 	require.Regexp(t, `uploads: 99th percentile ÷ that by connections alone +\| ≤ 1.10 \| +1(.00)? `, string(text))
+	require.Regexp(t, `(?s)Overload: 90th percentile ÷ that without prices +\| ≤ 1.25 .*Rented machines.*Overload +\|( +300 \(0 %\) \|){3}`, string(text))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
