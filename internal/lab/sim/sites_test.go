@@ -34,6 +34,18 @@ func TestOverloadedSiteSpillsOver(t *testing.T) {
 	require.Greater(t, spilled, 0.2, "the control")
 }
 
+// Clients come to an idle cluster that has room for them. A persistent service would bind those that move for good.
+func TestFirstClientsStayAtTheirSite(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(10) {
+		r := run(t, Scenario{
+			Seed: seed, Hosts: 3, Sites: 3, RoundTrip: 0.3, Slots: 64, Speeds: []float64{0.333}, Load: 0.235,
+			Entry: "zipf:s=1.6", Service: "uniform", Period: 5, Warm: -1, Length: 30,
+		})
+		require.Less(t, r.Share, 0.01, "seed %d", seed)
+	}
+}
+
 func TestDetourTakesItsRoundTrips(t *testing.T) {
 	t.Parallel()
 	sc := Scenario{Hosts: 2, Sites: 2, RoundTrip: 0.5, Slots: 50, Load: 0.1, Period: 5, Entry: "one", Service: "fixed", Weights: []int{0, 1}, Length: 50}

@@ -2,6 +2,7 @@ package reports
 
 import (
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -40,7 +41,7 @@ type localService struct {
 	bridged   bool
 	connStats ConnStats
 	rate      float64
-	meanWait  time.Duration
+	meanWaits [3]time.Duration // of the last calls of SetWait, the latest first
 	frontends []netip.Addr
 	upSince   time.Time // when it began to accept connections; zero if it does not
 }
@@ -75,6 +76,11 @@ func (s *localService) uptime(now time.Time) time.Duration {
 	return max(age(s.upSince, now), 1)
 }
 
+// lastingWait returns the mean wait that policies compare with those of peers. Theirs are up to a second older, since
+// they are measured and then reported. When clients come to all hosts at once, each would take itself for the slowest.
+// So a rise counts here only when it has lasted that long.
+func (s *localService) lastingWait() time.Duration { return slices.Min(s.meanWaits[:]) }
+
 func (l *localHost) report(now time.Time) Report {
 	r := Report{
 		Cluster: l.cluster, ID: l.id, Incarnation: l.incarnation, Seq: l.seq, Weight: l.weight, State: l.state,
@@ -95,6 +101,6 @@ func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow, Unchecked: s.unchecked,
 		Full: s.full, Bridged: s.bridged, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
-		Rate: s.rate, MeanWait: s.meanWait,
+		Rate: s.rate, MeanWait: s.meanWaits[0],
 	}
 }

@@ -88,6 +88,8 @@ func (t *Table) SetSelf(s Self) error {
 		t.trackService(svc.id, svc.name)
 		if was := t.self.service(svc.id); was != nil {
 			next.services[i].upSince, next.services[i].connStats = was.upSince, was.connStats
+			next.services[i].rate = was.rate
+			next.services[i].meanWaits = was.meanWaits
 			if svc.healthy != was.healthy { // a later SetHealth would see no change
 				t.wakeAnnouncer()
 			}
@@ -212,13 +214,15 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 	s.connStats = c
 }
 
-// SetWait sets the Rate and the MeanWait of a service. Peers learn of them with the next routine report.
+// SetWait sets the Rate and the MeanWait of a service. Peers learn of them with the next routine report. Call it
+// about twice a second.
 func (t *Table) SetWait(service string, rate float64, meanWait time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if s := t.self.service(HashService(service)); s != nil {
 		s.rate = rate
-		s.meanWait = meanWait
+		copy(s.meanWaits[1:], s.meanWaits[:])
+		s.meanWaits[0] = meanWait
 	}
 }
 

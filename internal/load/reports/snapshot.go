@@ -241,7 +241,7 @@ func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
 		NamedResources: l.named,
 		Live:           s.conns,
 		Rate:           reported.Rate,
-		MeanWait:       reported.MeanWait,
+		MeanWait:       s.lastingWait(),
 		Uptime:         reported.Uptime,
 		Objects:        l.holdings.Objects[id],
 		Flags:          lb.Local | livenessCounts{}.flags(l.state, l.state),
