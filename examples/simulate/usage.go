@@ -17,6 +17,8 @@ var usage = map[string]string{
 	"keep_alive":  "`LIFETIMES` for which a connection stays open after its last response",
 	"protocol":    "HTTP/1.1 or HTTP/2, a `NAME` that matters only to the real clusters of internal/lab/bench",
 	"unanswered":  "polls or uploads, a `KIND` of further connections that only the real clusters of internal/lab/bench have",
+	"download":    "`BYTES` that the real clusters of internal/lab/bench add to each response",
+	"userspace":   "the real clusters of internal/lab/bench also run with routers in user space",
 	"speeds":      "the hosts' speeds, repeated as often as needed, as a `JSON` list (default [1])",
 	"weights":     "the hosts' weights, repeated as often as needed, as a `JSON` list (default a hundred times the speeds)",
 	"slots":       "`NUMBER` of connections that a host serves at a time (default 1, with -sharing no limit)",
