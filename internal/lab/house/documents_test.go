@@ -83,7 +83,9 @@ func TestDocuments(t *testing.T) {
 	found, err := os.ReadDir(filepath.Join(root, "docs"))
 	require.NoError(t, err)
 	for _, f := range found {
-		documents = append(documents, "docs/"+f.Name())
+		if filepath.Ext(f.Name()) != ".png" { // its bytes may look like a link
+			documents = append(documents, "docs/"+f.Name())
+		}
 	}
 	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
 	home := regexp.MustCompile(`/(home|Users|root)/\S*`)
