@@ -58,6 +58,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))+t.delay
 	isMajor := isLate || isLargeChange(&rec.report, r) ||
 		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
+	rec.countMissed(&r, isLate)
 	if isLate {
 		rec.onTimeSince = now
 	}
@@ -79,6 +80,17 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	}
 	t.notify(isMajor || rec.state != was)
 	return nil
+}
+
+// countMissed counts the reports that were lost before the next one. Their numbers tell, so a stalled router loses none.
+// A gap counts only if next is late, since a relay drops a report when it has a newer one.
+func (r *record) countMissed(next *Report, isLate bool) {
+	var missed uint64
+	if isLate && next.Incarnation == r.report.Incarnation && r.report.Seq > 0 {
+		missed = next.Seq - r.report.Seq - 1
+	}
+	r.missed += missed
+	r.reception.Add(missed)
 }
 
 // admit decides whether a report is accepted, and makes room for it.

@@ -147,6 +147,10 @@ type Member struct {
 	Age time.Duration
 	// OnTimeFor is how long the host's reports have been on time, that is, less than half a period and Delay late.
 	OnTimeFor time.Duration
+	// Missed counts the host's reports that were lost on their way here.
+	Missed uint64
+	// HeardBadly says that many were lost shortly before the last one. The silence since then does not count.
+	HeardBadly bool
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
 	// Delay is how much later than its period a report of the host may come without any fault; see [Table.SetDelay].
@@ -197,6 +201,7 @@ func (r *record) member(s State, now time.Time) Member {
 		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
 		Services: reported.Services, Takeovers: reported.Takeovers,
 		Seq: reported.Seq, Handovers: reported.Handovers, NoTakeover: reported.NoTakeover, Delay: r.timeouts.delay,
+		Missed: r.missed, HeardBadly: r.reception.IsLossy(),
 	}
 }
 
