@@ -34,6 +34,7 @@ type detector struct {
 	respondingSince time.Time     // the first response since it was last unreachable
 	routerless      bool          // the last response said that its flows have ended with its router
 	silence         time.Duration // how long this host has listened without a sign that the peer's flows go on
+	secondedAt      time.Time     // when the last sync was sent in which another peer said that it does not hear this one
 	dead            bool          // this host has declared it dead, or has first heard of it as dead
 }
 
@@ -81,6 +82,11 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 	}
 	isDecisive := d.lostPings == maxLostPings-1
 	if isDecisive && !m.hasSteadyQuorum(d.firstLostPing) {
+		return
+	}
+	// On a bad link three lost pings are common, and must not cost the peer its UDP flows or its addresses.
+	mayBeChance := p.heardBadly && m.since(p.lastSeen) < m.cfg.GracePeriod
+	if isDecisive && mayBeChance {
 		return
 	}
 	d.lostPings++

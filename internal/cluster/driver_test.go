@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/loss"
 )
 
 // This file does in the simulated world what dpr/node does around a Machine.
@@ -41,6 +42,8 @@ type router struct {
 type tableEntry struct {
 	report                 *reports.Report
 	sent, received, steady int
+	missed                 uint64 // reports that were lost since
+	reception              loss.Detector
 }
 
 func (r *router) post(e cluster.Event) { r.events, r.next = append(r.events, e), 0 }
@@ -107,7 +110,10 @@ func (w *world) sendReports(from *host) {
 	}
 	for _, to := range w.hosts {
 		switch {
-		case to == from, from.dropsOutbound, to.dropsInbound, !reaches(from, to), w.chance(w.loss):
+		case to == from, from.dropsOutbound, to.dropsInbound, !reaches(from, to), w.loses(from, to):
+			if to.router != nil {
+				to.router.table[from.n].missed++
+			}
 		case w.delay > 0:
 			w.after(w.rng.IntN(w.delay+1), func() { w.receiveReport(to, report, sent) })
 		default:
@@ -142,6 +148,10 @@ func (h *host) acceptReport(report *reports.Report, sent, heard int) {
 	} else if e.report != report {
 		h.router.next = 0
 	}
+	if e.report != nil && e.report.Incarnation == report.Incarnation {
+		e.reception.Add(e.missed)
+	}
+	e.missed = 0
 	e.report, e.sent, e.received = report, sent, heard
 	h.kernel.verified |= only(n)
 }
@@ -158,6 +168,7 @@ func (w *world) step(h *host) {
 			m := &in.Members[len(in.Members)-1]
 			m.ID, m.Incarnation, m.Node, m.Frontends, m.Takeovers = e.report.ID, e.report.Incarnation, e.report.Node, e.report.Frontends, e.report.Takeovers
 			m.Seq = uint64(e.sent)
+			m.HeardBadly = e.reception.IsLossy()
 			m.Handovers = e.report.Handovers
 			m.NoTakeover = e.report.NoTakeover
 			m.Age, m.OnTimeFor = w.duration(w.now-e.received), w.duration(w.now-e.steady)
@@ -229,6 +240,7 @@ func (w *world) applyOutput(h *host) {
 	w.counts[takeovers] += fresh.size()
 	for i := range fresh.all() {
 		w.checkAgreement(h, w.hosts[i])
+		w.checkLossyStandby(h, w.hosts[i])
 	}
 	if r.out.Announce {
 		fresh = announced &^ r.yielded
@@ -266,13 +278,13 @@ func (w *world) respond(r *router, ticks int, e cluster.Event) {
 func (w *world) startRequest(h *host, q *cluster.Request) {
 	r, e := h.router, cluster.Event{Request: *q}
 	if q.Kind == cluster.PingGateway {
-		e.OK = !h.isOffline() && !w.chance(w.loss)
+		e.OK = !h.isOffline() && !w.chance(w.loss) && !w.chance(h.lossOut) && !w.chance(h.lossIn)
 		w.respond(r, 1, e)
 		return
 	}
 	switch peer := w.hosts[numberOf(q.Peer)]; q.Kind {
 	case cluster.Ping:
-		e.OK = (peer.on || peer.stranger && !peer.firewalled) && linked(h, peer) && !w.chance(w.loss)
+		e.OK = (peer.on || peer.stranger && !peer.firewalled) && linked(h, peer) && !w.losesExchange(h, peer)
 		e.Refused = e.OK && peer.router == nil
 		if e.OK {
 			w.respond(r, min(w.delay, period/2), e)
@@ -294,7 +306,7 @@ func (w *world) startRequest(h *host, q *cluster.Request) {
 
 // admits reports whether a host's router responds to a request from another.
 func (w *world) admits(h, from *host) bool {
-	if !h.runs() || h.portClosed || !reaches(from, h) || w.chance(w.loss) {
+	if !h.runs() || h.portClosed || !reaches(from, h) || w.losesExchange(from, h) {
 		return false
 	}
 	return h.router.out.Peer(from.id) != nil || slices.Contains(h.router.out.Verifying, from.node)

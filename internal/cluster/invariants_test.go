@@ -123,6 +123,18 @@ func (w *world) checkAgreement(standby, owner *host) {
 	}
 }
 
+// checkLossyStandby requires that a lossy host takes over no healthy one, if it knows a third host and all of these are healthy.
+func (w *world) checkLossyStandby(standby, owner *host) {
+	peers := standby.router.out.Peers
+	hasHadFault := func(p cluster.Peer) bool {
+		h := w.hosts[numberOf(p.ID)]
+		return w.now-h.lastFault < w.gracePeriod || h.retired != never
+	}
+	if standby.isLossy() && len(peers) > 1 && !slices.ContainsFunc(peers, hasHadFault) {
+		w.failf("%s loses packets, and takes over %s, which is healthy", standby.id, owner.id)
+	}
+}
+
 // mayDeclareDead reports whether a host has lately reached most of the hosts that have a vote.
 func (w *world) mayDeclareDead(h, judged *host) bool {
 	present, absent := 1, 0
@@ -221,6 +233,7 @@ func (w *world) findViolation(quorum bool) violation {
 		}
 		who, taken := only(owner.n), fate == dead && willing
 		switch {
+		case standbys == 0 && taken && w.suspectsOwnLink(owner):
 		case standbys.size() > 1, standbys != 0 && !taken, standbys == 0 && taken && quorum:
 			return violation{"the address of %v is taken over by %v", who, standbys}
 		case dissenting != 0 && (quorum || fate == running || owner.retired >= owner.lastRan):
@@ -239,6 +252,12 @@ func (w *world) findViolation(quorum bool) violation {
 		}
 	}
 	return violation{}
+}
+
+// suspectsOwnLink reports whether the only running host had heard an owner badly. Then it need not take the owner over.
+func (w *world) suspectsOwnLink(owner *host) bool {
+	running := slices.DeleteFunc(slices.Clone(w.hosts), func(h *host) bool { return !h.runs() })
+	return len(running) == 1 && running[0].router.table[owner.n].reception.IsLossy()
 }
 
 // agrees reports whether a router's view of a host, which may be nil, matches that host's fate.

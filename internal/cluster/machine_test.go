@@ -75,6 +75,12 @@ func (b *harness) step(d time.Duration, events ...cluster.Event) {
 		if q.Kind == cluster.ProbeAddrs && !there {
 			e.FreeAddrs = q.Addrs
 		}
+		if q.Kind == cluster.Sync {
+			e.Hears = make(map[string]bool)
+			for i := range b.silent.all() {
+				e.Hears[nameOf(i)] = false
+			}
+		}
 		b.respond(&e)
 		b.in.Events, b.requests = append(b.in.Events, e), append(b.requests, q)
 	}
@@ -200,6 +206,7 @@ func TestFailingQueriesBackOffAndRevealAClosedPort(t *testing.T) {
 // A host's death does not show that an unknown flow was its own, until all others have synced.
 func TestDeathWaitsForSyncs(t *testing.T) {
 	b := newHarness(time.Second, func(c *cluster.Config) { c.GracePeriod = 100 * time.Second })
+	b.members = append(b.members, memberOf(3)) // it consents to the takeover
 	b.run(10)
 	b.silent = only(1)
 	b.failSyncsWith("c")

@@ -67,6 +67,7 @@ type peer struct {
 	state        State
 	reporting    bool      // Member is among the input's Members
 	timely       bool      // it is reporting, and its last report is not late
+	heardBadly   bool      // many of its reports were lost before the last one that came here
 	pinned       bool      // the flows that it serves for others outlive its router
 	lastReceived time.Time // when its last report was read here
 	lastReport   time.Time // when it is known to have reported, here or elsewhere
@@ -167,6 +168,7 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 		m.out.Save = true
 	}
 	p.Member = member
+	p.heardBadly = member.HeardBadly
 	p.reporting = true
 	if reported.Sub(p.lastReceived) < time.Millisecond {
 		return // an earlier step has seen this report

@@ -67,13 +67,20 @@ func (o *Output) SyncRecords(now time.Time) (list []Record) {
 // report than the peer, and a recent one, although one may have been lost. So a host that lags, and has only just read
 // the last report of a dead host, does not hear that host.
 //
-// A host of which this router has no report is left out. The router may be new, and yet have to verify that host.
+// A host of which this router has no report is left out, until it is unreachable from here. The router may be new, and
+// yet have to verify that host.
 func (o *Output) Hears(records []Record, now time.Time) map[string]bool {
 	hears := make(map[string]bool)
 	for i := range records {
 		r := &records[i]
 		p := o.Peer(r.ID)
-		if p == nil || !p.Reporting {
+		if p == nil {
+			continue
+		}
+		if !p.Reporting {
+			if p.State >= Unreachable {
+				hears[p.ID] = false
+			}
 			continue
 		}
 		hasLaterReport := !r.includes(p.Member)

@@ -52,7 +52,8 @@ var countNames = [...]string{
 //
 // At all times, no reset goes to a flow whose serving host lives and can be reached, and no host is declared dead
 // unless it was out of reach for DeadAfter and the judge has a quorum. No takeover is announced while a
-// peer that responds to the standby hears the owner. The exceptions are the limits in
+// peer that responds to the standby hears the owner, and among three or more hosts a lossy one takes over no healthy
+// one. The exceptions are the limits in
 // docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
 // host's reports do not get through; the serving host does not sync for GracePeriod; or it was declared dead with good
 // reason, and has not reported since. Or just two hosts cannot reach each other, both proxy the address, and
@@ -206,7 +207,7 @@ func (w *world) injectFault() {
 			w.startRouter(h)
 		}
 	}
-	switch kind := w.rng.IntN(20); {
+	switch kind := w.rng.IntN(22); {
 	case h.stranger:
 	case !h.on && kind < 6 && !w.routed:
 		w.reuse(h, w.chance(50), w.chance(50))
@@ -250,9 +251,22 @@ func (w *world) injectFault() {
 		setFor(w, "loss", &w.loss, 1+w.rng.IntN(40))
 	case kind < 19:
 		setFor(w, "delay", &w.delay, 1+w.rng.IntN(period))
+	case kind < 21:
+		w.makeLossy(h, 10+w.rng.IntN(81), w.rng.IntN(len(directions)))
+		w.undoLater(func() { w.makeLossy(h, 0, 0) })
 	default:
 		setFor(w, "mangled events", &w.mangled, 1+w.rng.IntN(30))
 	}
+}
+
+// directions are those in which a host may lose packets.
+var directions = [...]struct{ in, out int }{{1, 0}, {0, 1}, {1, 1}}
+
+// makeLossy lets a host lose a percentage of its packets, in one of the directions.
+func (w *world) makeLossy(h *host, percent, direction int) {
+	h.lossIn = percent * directions[direction].in
+	h.lossOut = percent * directions[direction].out
+	w.logf("%s loses %d %% of its incoming packets, and %d %% of its outgoing ones", h.id, h.lossIn, h.lossOut)
 }
 
 // cutOff makes a partial split: a host cannot reach one of its peers, or a random part of them.

@@ -14,6 +14,9 @@ import (
 //
 // The owner may be out of reach only for this heir. So before the heir announces the addresses, it asks all peers, with
 // which it has to sync anyway. One that still hears the owner is a witness, and the takeover waits until it no longer does.
+//
+// Silence is no consent, since an heir whose own link is bad gets no response from a witness. So it claims nothing until
+// one peer has seconded it, by saying that it does not hear the owner either (consent.go).
 
 // A Takeover is this host's claim to a peer's addresses. In each phase but Idle, their packets are captured,
 // and this host's reports name the peer.
@@ -78,7 +81,11 @@ func (m *Machine) stepTakeover(owner *peer, in *Input) {
 		if !m.quorum.holds() || m.hasOtherStandby(owner) {
 			t.electionStart = m.now
 		}
-		if m.shouldTakeOver(owner) {
+		isDue := m.shouldTakeOver(owner)
+		needsConsent := isDue || m.isAboutToTakeOver(owner)
+		if needsConsent && !m.hasConsent(owner) {
+			m.askForConsent()
+		} else if isDue {
 			m.request(owner, ProbeAddrs, m.unclaimedAddrs(owner, in.Frontends))
 		}
 
@@ -142,11 +149,16 @@ func (m *Machine) noteWitness(p *peer, e *Event) {
 	for _, owner := range m.peers {
 		t := &owner.takeover
 		hears, canTell := e.Hears[owner.ID]
-		if hears {
+		switch {
+		case hears:
 			t.witness = p
 			t.witnessedAt = e.Sent
-		} else if canTell && t.witness == p {
-			t.witness = nil
+			owner.detector.secondedAt = time.Time{}
+		case canTell:
+			owner.detector.secondedAt = e.Sent
+			if t.witness == p {
+				t.witness = nil
+			}
 		}
 	}
 }
@@ -191,7 +203,7 @@ func (m *Machine) shouldTakeOver(owner *peer) bool {
 	if wasTakenOverTwice && mayBeBackSoon {
 		return false // its link flaps
 	}
-	if !m.mayTakeOver(owner) || m.hasOtherStandby(owner) {
+	if !m.mayTakeOver(owner) || m.hasOtherStandby(owner) || m.hearsAllBadly(owner) {
 		return false
 	}
 
@@ -219,7 +231,7 @@ func (m *Machine) handleProbe(owner *peer, e *Event) {
 		return
 
 	case Idle:
-		if areFree && m.shouldTakeOver(owner) {
+		if areFree && m.shouldTakeOver(owner) && m.hasConsent(owner) {
 			m.beginTakeover(owner, e.FreeAddrs)
 			// The next takeover of this step must know whether there is still room.
 			m.self.Takeovers = append(m.self.Takeovers, reports.HashHost(owner.ID))

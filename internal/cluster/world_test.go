@@ -83,14 +83,15 @@ type host struct {
 	router      *router // nil if none runs
 	incarnation uint64
 
-	side          int // hosts on different sides reach the gateway, but not each other
-	cut           set // hosts that it cannot reach, although others can
-	wasCut        bool
-	unplugged     bool
-	addrless      bool // it has lost its address, and knows that
-	dropsInbound  bool // reports to it are lost
-	dropsOutbound bool // its reports are lost
-	portClosed    bool // requests to its router fail
+	side            int // hosts on different sides reach the gateway, but not each other
+	cut             set // hosts that it cannot reach, although others can
+	wasCut          bool
+	unplugged       bool
+	addrless        bool // it has lost its address, and knows that
+	dropsInbound    bool // reports to it are lost
+	dropsOutbound   bool // its reports are lost
+	portClosed      bool // requests to its router fail
+	lossIn, lossOut int  // the shares of the packets to it and from it that are lost, in percent
 
 	stranger   bool // another machine has its address now
 	firewalled bool // which ignores pings
@@ -194,6 +195,18 @@ func linked(a, b *host) bool {
 	return !a.isOffline() && !b.isOffline() && a.side == b.side && !a.cut.has(b.n) && !b.cut.has(a.n)
 }
 
+// loses reports whether chance takes a packet from one host to another.
+func (w *world) loses(from, to *host) bool {
+	return w.chance(w.loss) || w.chance(from.lossOut) || w.chance(to.lossIn)
+}
+
+// losesExchange reports whether chance takes a request or its response.
+func (w *world) losesExchange(from, to *host) bool {
+	return w.loses(from, to) || w.chance(to.lossOut) || w.chance(from.lossIn)
+}
+
+func (h *host) isLossy() bool { return h.lossIn+h.lossOut > 0 }
+
 func (h *host) isOffline() bool { return h.unplugged || h.addrless }
 
 // reaches reports whether a's packets get to b's kernel.
@@ -211,8 +224,8 @@ func (w *world) isAddrInUse(prober, owner *host) bool {
 	if !inUse || w.routed {
 		return false
 	}
-	firstIsLost := w.chance(w.loss)
-	return !firstIsLost || !w.chance(w.loss) // it probes twice
+	firstIsLost := w.losesExchange(prober, owner)
+	return !firstIsLost || !w.losesExchange(prober, owner) // it probes twice
 }
 
 // announce tells the link that a host has an owner's address. Standbys that hear it yield.
@@ -222,7 +235,7 @@ func (w *world) announce(h, owner *host) {
 	}
 	owner.route, owner.routeValid = h.n, w.now
 	for _, o := range w.hosts {
-		if o != h && o != owner && o.repliesFor(owner) && linked(h, o) && !w.routed && !w.chance(w.loss) {
+		if o != h && o != owner && o.repliesFor(owner) && linked(h, o) && !w.routed && !w.loses(h, o) {
 			w.yield(o, owner)
 		}
 	}
@@ -275,7 +288,7 @@ func (w *world) recordContacts(h *host) {
 	if !h.runs() || h.portClosed {
 		h.lastLag = w.now
 	}
-	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.dropsInbound || h.dropsOutbound || h.portClosed || w.loss+w.delay+w.mangled > 0 {
+	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.dropsInbound || h.dropsOutbound || h.portClosed || h.isLossy() || w.loss+w.delay+w.mangled > 0 {
 		h.lastFault = w.now
 	}
 	for _, o := range w.hosts {
@@ -284,8 +297,10 @@ func (w *world) recordContacts(h *host) {
 		}
 		g := &h.contacts[o.n]
 		// A short or noisy contact may go unnoticed.
+		isNoisy := w.loss+w.mangled > 0 || h.isLossy() || o.isLossy()
 		recent := g.ended > 0 && w.now-g.ended <= 3*period
-		if !reaches(o, h) || h.router == nil && !h.pinned || recent && w.loss+w.mangled > 0 {
+		isHeavilyLossy := max(h.lossIn, h.lossOut, o.lossIn, o.lossOut) > 40 // chance may hide it for any time
+		if !reaches(o, h) || isHeavilyLossy || h.router == nil && !h.pinned || recent && isNoisy {
 			if !recent {
 				g.began = w.now
 			}

@@ -1,0 +1,58 @@
+package cluster
+
+// To a host whose own link is bad, healthy peers seem to fail. If it took one over, that peer's clients would get the
+// bad link, too. This file has the rules by which a host suspects itself.
+
+const (
+	// maxAsked is how many peers are asked for their consent at once. One may be slow.
+	maxAsked = 2
+	// soundPings is how many responses in a row show that the link to a peer works.
+	soundPings = 6
+)
+
+// hasConsent reports whether a peer has just said that it does not hear an owner, or no peer could say so.
+func (m *Machine) hasConsent(owner *peer) bool {
+	isCurrent := m.since(owner.detector.secondedAt) < m.cfg.GracePeriod/2
+	return isCurrent || !m.anyPeer(func(p *peer) bool { return p != owner && m.mayConsent(p) })
+}
+
+// mayConsent reports whether a peer's router may be running. If its reports have stopped, pings must show that the link
+// is not the cause.
+func (m *Machine) mayConsent(p *peer) bool {
+	if p.state >= Dead || m.isDeclaredDead(p) {
+		return false
+	}
+	return m.since(p.lastReport) < m.cfg.GracePeriod || p.detector.responses < soundPings
+}
+
+// isAboutToTakeOver reports whether this host is the first heir, and waits only for its last ping. It asks for consent
+// meanwhile, so that asking costs no time.
+func (m *Machine) isAboutToTakeOver(owner *peer) bool {
+	return owner.detector.lostPings == maxLostPings-1 && m.mayTakeOver(owner) && m.countAhead(&m.self, owner.Member) == 0
+}
+
+// askForConsent syncs with a few peers, and with the next ones if these do not help. Each response says whom its sender hears.
+func (m *Machine) askForConsent() {
+	m.wakeAt(m.now.Add(m.cfg.Period / 2))
+	asked := 0
+	for _, p := range m.peers {
+		isRetriedAnyway := !p.sync.failingSince.IsZero()
+		wasJustAsked := m.since(p.sync.lastRecords) < m.cfg.Period
+		if p.state != Alive || isRetriedAnyway || wasJustAsked {
+			continue
+		}
+		m.request(p, Sync, nil)
+		if asked++; asked == maxAsked {
+			return
+		}
+	}
+}
+
+// hearsAllBadly reports whether this host had heard an owner badly before it fell silent, and hears no other peer well.
+// A peer that had fallen silent long before says nothing about this host's link.
+func (m *Machine) hearsAllBadly(owner *peer) bool {
+	isHeardWell := func(p *peer) bool {
+		return !p.heardBadly && owner.lastReceived.Sub(p.lastReceived) < m.cfg.GracePeriod
+	}
+	return !m.anyPeer(isHeardWell)
+}

@@ -1,0 +1,65 @@
+package cluster_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+)
+
+// The faults of TestSimulation are short. Here chance has minutes to hide a healthy host.
+func TestLossyHostClaimsNoHealthyOne(t *testing.T) {
+	for percent := 10; percent <= 90; percent += 20 {
+		for direction := range directions {
+			for hosts := 3; hosts <= 5; hosts++ {
+				t.Run(fmt.Sprint(percent, directions[direction], hosts), func(t *testing.T) {
+					s := newStory(t, hosts, func(w *world) { w.rng = rand.New(rand.NewPCG(*firstSeed, 0)) })
+					a := s.hosts[0]
+					s.makeLossy(a, percent, direction)
+					defer s.makeLossy(a, 0, 0)
+					const limit = 5 * time.Minute
+					require.Equal(t, limit, s.timeUntil(limit, func() bool { return a.kernel.captured != 0 }))
+				})
+			}
+		}
+	}
+}
+
+func TestHostThatHeardItsOnlyPeerBadlyTakesNothingOver(t *testing.T) {
+	for soundFor, isTaken := range map[time.Duration]bool{0: false, time.Minute: true} {
+		s := newStory(t, 2)
+		a, b := s.hosts[0], s.hosts[1]
+		a.lossIn = 30
+		s.runFor(time.Minute)
+		a.lossIn = 0
+		s.runFor(soundFor)
+		s.powerOff(b)
+		s.runFor(time.Minute)
+		require.Equal(t, isTaken, s.isTaken(b)())
+		require.Equal(t, cluster.Dead, a.stateOf(b), "its clients get their resets in any case")
+	}
+}
+
+// An unreachable host would lose its UDP sessions.
+func TestLossyHostIsUnreachableOnlyWhenItDies(t *testing.T) {
+	s := newStory(t, 3)
+	a, b := s.hosts[0], s.hosts[1]
+	a.lossIn = 40
+	a.lossOut = 40
+	s.runFor(20 * time.Second)
+	const limit = 10 * time.Minute
+	require.Equal(t, limit, s.timeUntil(limit, func() bool { return b.stateOf(a) >= cluster.Unreachable }))
+	s.powerOff(a)
+	require.Less(t, s.timeUntil(time.Minute, s.isTaken(a)), 12*time.Second)
+}
+
+func TestTakeoverWaitsForAPeerThatHasLatelyReported(t *testing.T) {
+	s := newStory(t, 3)
+	s.stopRouter(s.hosts[1])
+	s.powerOff(s.hosts[0])
+	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
+}
