@@ -13,7 +13,7 @@ import (
 // is to heed (eligibility.HeedGuesses). This file has what the engine does about them:
 //
 //   - The new flows of unbound clients avoid an ejected path, unless no other host is left for them.
-//   - A few of these flows try the path, since only their success can end the guess.
+//   - A few of these flows try the path, since their success can end the guess. Only a lossy path is left to the probes.
 //   - While a path is only in doubt, this host serves some of its SYNs. A peer may reply to each SYN, and yet no client
 //     gets the reply. Such clients look like forged SYNs, but they complete their handshakes if this host serves them.
 
@@ -110,7 +110,7 @@ func needsTrials(c *choice.Constraints) bool {
 	if c.NoTrials || c.Persistence > 0 {
 		return false
 	}
-	return slices.ContainsFunc(c.Guesses, func(guess choice.Guess) bool { return guess.Kind.Ejects() })
+	return slices.ContainsFunc(c.Guesses, func(guess choice.Guess) bool { return guess.Kind.Ejects() && guess.Kind != choice.Lossy })
 }
 
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of

@@ -22,7 +22,7 @@ func guessing(kind choice.GuessKind, hosts ...string) (guesses []choice.Guess) {
 }
 
 var ejectingGuesses = map[string]choice.GuessKind{
-	"no completion": choice.NoCompletion, "no handshake": choice.NoHandshake, "server fails": choice.ServerFails,
+	"no completion": choice.NoCompletion, "no handshake": choice.NoHandshake, "server fails": choice.ServerFails, "lossy": choice.Lossy,
 }
 
 // eachKindOfFlow runs a test for TCP and UDP, over IPv4 and IPv6.
@@ -47,6 +47,19 @@ func TestOneFlowInAHundredTriesAFailingServer(t *testing.T) {
 			}
 		}
 		require.Equal(t, 5, trials, v.to)
+	})
+}
+
+func TestNoFlowTriesALossyPath(t *testing.T) {
+	eachKindOfFlow(t, func(v *persistentClient) {
+		require.Equal(t, "h2", v.dial(), "the policy's choice")
+		guesses := append(guessing(choice.Lossy, "h2"), guessing(choice.ServerFails, "h3")...)
+		for _, service := range []string{"web", "dns"} {
+			require.NoError(t, v.SetConstraints(service, choice.Constraints{Guesses: guesses}))
+		}
+		for range 505 {
+			require.NotEqual(t, "h2", v.dial())
+		}
 	})
 }
 

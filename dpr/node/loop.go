@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
@@ -88,6 +89,7 @@ type loop struct {
 	hostCheckedAt time.Time       // when checkHost last ran; zero makes the next round run it
 	applied       *cluster.Output // the last output that was applied
 	logged        *cluster.Output // the last output whose changes were logged
+	probed        *probe.Results  // what the probes had found at their last change
 	hasEndedGuard bool            // endGuard has begun to remove the guard against resets
 
 	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
@@ -104,6 +106,7 @@ func (n *router) runLoop(ctx context.Context) (err error) {
 		joinAt:  time.Now().Add(joinPeriods * n.cfg.Period),
 		applied: new(cluster.Output),
 		logged:  new(cluster.Output),
+		probed:  n.prober.Results(),
 	}
 	defer func() {
 		if err = n.standby.Release(); err != nil {
@@ -168,12 +171,25 @@ func (l *loop) awaitWork(wake wakeups) (isRoundDue bool) {
 	case <-wake.majorChanges:
 		l.arePickersOutdated = true
 	case <-l.prober.Changed(): // The probes have found out something new about a path.
+		l.forgiveLoss()
 		l.arePickersOutdated = true
 		l.hostCheckedAt = time.Time{}
 	case <-wake.firstReportsDue:
 		l.warnOfUnheardPeers()
 	}
 	return true
+}
+
+// forgiveLoss forgets the failed handshakes with the peers whose paths have ceased to be lossy. The guesses that these
+// have caused could otherwise outlast the loss by many minutes.
+func (l *loop) forgiveLoss() {
+	before := l.probed
+	l.probed = l.prober.Results()
+	for i := range l.applied.Peers {
+		if id := l.applied.Peers[i].ID; before.IsLossy(id) && !l.probed.IsLossy(id) {
+			l.judge.ForgetFailures(id)
+		}
+	}
 }
 
 // warnOfUnheardPeers logs the configured peers that have not reported yet.

@@ -38,6 +38,8 @@ type Host struct {
 	// Stats and Ejection are what its server's [OutlierDetector] says, here or on that host. The ejection is a guess.
 	Stats    Stats
 	Ejection Ejection
+	// Lossy says that probes to a peer often get lost. This is a guess, since a flood can cause it.
+	Lossy bool
 	// TableFull says that a peer can record no more flows.
 	TableFull bool
 	// NoAddrs says that a peer has none of its addresses for the service.

@@ -82,6 +82,8 @@ func (h *Host) listUsablePaths(v *Verdict) []Path {
 // guess returns what seems to be wrong with a path or its peer. Only a guess that ejects has a cause.
 func (p *Path) guess(peer *Host) (choice.GuessKind, Cause) {
 	switch {
+	case peer.Lossy: // it comes first, since it may be the cause of the others
+		return choice.Lossy, newCause(PathLossy)
 	case p.Ejected:
 		return choice.NoHandshake, newCause(NoHandshake, p.Frontend)
 	case p.Stall == PathStalled:

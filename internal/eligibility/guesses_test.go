@@ -31,6 +31,7 @@ func avoided(hosts []Host) (s string) {
 
 func TestGuessIsHeededOnlyWhileAnotherHostCanServe(t *testing.T) {
 	for name, suspect := range map[string]func(*Host){
+		"loss":       func(h *Host) { h.Lossy = true },
 		"server":     func(h *Host) { h.Ejection = EjectedTooQuick },
 		"handshake":  func(h *Host) { h.Paths = []Path{{Frontend: first, Ejected: true}}[:len(h.Paths)] },
 		"completion": func(h *Host) { h.Paths = []Path{{Frontend: first, Stall: PathStalled}}[:len(h.Paths)] },

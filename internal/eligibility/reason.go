@@ -21,10 +21,14 @@ const (
 	TableFull     Reason = "table-full"
 	Unprobed      Reason = "unprobed"
 	PathBroken    Reason = "path-broken"
+	PathLossy     Reason = "path-lossy"
 	NoHandshake   Reason = "no-handshake"
 	NoCompletion  Reason = "no-completion"
 	Backup        Reason = "backup"
 )
+
+// LossAdvice says what to look at if a path loses many packets.
+const LossAdvice = "look for errors and drops on both hosts' interfaces (ip -s link), for a bad cable or switch port, and for a flood or a full link on the way"
 
 // reasons has the description of each reason, as a format. A fault is what an operator should look into; the rest
 // is intended, or passes by itself.
@@ -48,6 +52,7 @@ var reasons = map[Reason]struct {
 	TableFull:  {true, "the peer's NAT table is full (raise max_flows there), or no packets reach its router; its log says which"},
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},
+	PathLossy:  {true, "the path to it loses many packets: " + LossAdvice},
 	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
 		" its firewall may drop or reject them, or its server's queue is full, or the host lacks processor time"},
 	NoCompletion: {true, "clients of %v do not complete their handshakes when they are redirected, but do when they are not, so only a few try it:" +

@@ -127,6 +127,7 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 		return
 	}
 	h.TableFull = report.Full
+	h.Lossy = f.Probes.IsLossy(h.ID)
 	hasAddr := slices.ContainsFunc(report.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() })
 	h.NoAddrs = !hasAddr
 

@@ -36,7 +36,7 @@ func (x *Exclusion) Sentence(by ...string) string {
 // IsGuess reports whether the host is only ejected. It then keeps its own clients and its bound ones, and gets all others
 // again if no other host can serve them.
 func (x *Exclusion) IsGuess() bool {
-	guesses := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion}
+	guesses := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy}
 	return slices.Contains(guesses, eligibility.Reason(x.Reason))
 }
 

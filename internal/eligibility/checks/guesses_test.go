@@ -144,6 +144,7 @@ func withGuesses(t *rapid.T, hosts []eligibility.Host, proto dpr.Proto) []eligib
 	hosts = slices.Clone(hosts)
 	for i := range hosts {
 		h := &hosts[i]
+		h.Lossy = rarely(t, "lossy")
 		h.Ejection = eligibility.Ejection(rapid.IntRange(0, int(eligibility.EjectedTooQuick)).Draw(t, "ejection"))
 		h.Paths = slices.Clone(h.Paths)
 		for k := range h.Paths {

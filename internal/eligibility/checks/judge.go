@@ -131,7 +131,7 @@ func (j *Judge) NeedsRelay(peer string, now time.Time) bool {
 	return j.fixedMode == dpr.NoPath && j.handshakes.NeedsRelay(peer, now)
 }
 
-// ForgetFailures gives a peer whose router has restarted a new chance.
+// ForgetFailures gives a peer a new chance, since its router has restarted or its path no longer loses packets.
 func (j *Judge) ForgetFailures(peer string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()

@@ -25,6 +25,8 @@ const (
 	fastProbes = 20
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
+	// lossyProbeFall replaces probeFall on a lossy path, which would otherwise break or change its mode by chance.
+	lossyProbeFall = 20
 	// maxProbeGap is how long completed handshakes may stand in for a path's probes. They may be forged, and do not
 	// show that long packets pass.
 	maxProbeGap = 3 * probeInterval
@@ -65,6 +67,7 @@ type probeTarget struct {
 	silent    bool         // the peer is silent, so lost probes are expected
 	unused    bool         // the peer has had no flows of this host lately
 	completed uint32       // counts the handshakes of clients on the path
+	missed    uint64       // counts the peer's reports that were lost
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
@@ -105,6 +108,9 @@ type candidate struct {
 	seq     uint32 // the SYN's sequence number, which identifies the reply
 	pending int    // probes since the last reply
 	ok      bool   // a reply has come, and fewer than probeFall probes were lost since
+
+	lastPort   uint16 // the source port of its last probe
+	unanswered int    // probes that lack a reply, since the last one that got it before the next was sent
 }
 
 // A pathTable has the state of all paths, and decides which probes are due. It does no I/O. One goroutine owns it, and
@@ -118,6 +124,8 @@ type pathTable struct {
 	outdated  bool // results lacks some changes
 	bySeq     map[uint32]*probedPath
 	nextRound time.Time // when all paths are probed next
+
+	meters map[string]*lossMeter // by peer
 }
 
 func newPathTable(fixed dpr.ForwardingMode) *pathTable {
@@ -126,6 +134,7 @@ func newPathTable(fixed dpr.ForwardingMode) *pathTable {
 		changed:   make(chan struct{}, 1),
 		paths:     make(map[pathKey]*probedPath),
 		bySeq:     make(map[uint32]*probedPath),
+		meters:    make(map[string]*lossMeter),
 	}
 	p.results.Store(new(Results))
 	return p
@@ -155,6 +164,7 @@ func (p *pathTable) publish() {
 			status.OK = x.why == ""
 			status.Mode = x.mode()
 			status.Why = x.why
+			status.Loss = p.lossTo(key.peer)
 			status.NoTunnel = status.Mode == dpr.L2 && !x.relays
 			status.Narrow = x.mtu < dpr.MaxPacket
 			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
@@ -206,6 +216,9 @@ func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
 	if !slices.Equal(x.services, to.services) {
 		p.outdated = true
 	}
+	if to.missed != x.missed {
+		p.suspectLoss(x, true)
+	}
 	x.hasCompleted = to.completed != x.completed
 	x.probeTarget = to
 }
@@ -237,7 +250,7 @@ func (p *pathTable) addPath(to probeTarget) {
 // newSeq returns a sequence number that identifies a probe of the path, and that strangers cannot guess.
 func (p *pathTable) newSeq(x *probedPath) (seq uint32) {
 	for seq == 0 || p.bySeq[seq] != nil {
-		seq = rand.Uint32()
+		seq = rand.Uint32() &^ alertBit
 	}
 	p.bySeq[seq] = x
 	return seq
@@ -245,6 +258,9 @@ func (p *pathTable) newSeq(x *probedPath) (seq uint32) {
 
 func (p *pathTable) removePath(x *probedPath) {
 	delete(p.paths, x.key)
+	if m := p.meters[x.key.peer]; m != nil && m.path == x {
+		delete(p.meters, x.key.peer)
+	}
 	p.outdated = true
 	for _, c := range slices.Concat(x.candidates, x.trials[:]) {
 		delete(p.bySeq, c.seq)
@@ -426,8 +442,12 @@ func (p *pathTable) updateMTU(x *probedPath) {
 
 // evaluatePath updates a path's state after a round of probes, or a reply.
 func (p *pathTable) evaluatePath(x *probedPath, log func(*probedPath)) {
+	fall := probeFall
+	if p.lossTo(x.key.peer) > 0 {
+		fall = lossyProbeFall
+	}
 	for i := range x.candidates {
-		if c := &x.candidates[i]; c.pending >= probeFall {
+		if c := &x.candidates[i]; c.pending >= fall {
 			c.ok = false
 		}
 	}
@@ -525,6 +545,8 @@ func (x *probedPath) newProbe(c *candidate, now time.Time) probe {
 	offset := uint16(x.probeCount<<2 | uint32(c.mode)) // the lowest two bits tell the reflector the mode
 	port := datapath.FirstProbePort + offset%datapath.ProbePortCount
 	*x.sent.slotOf(port) = sendTime{port, now}
+	c.lastPort = port
+	c.unanswered++
 	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: datapath.ProbeWindow}
 	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
@@ -548,6 +570,9 @@ func (p *pathTable) handleReply(h *header.Packet, now time.Time, log func(*probe
 	p.timeReply(x, h.DstPort, now)
 	matches := func(c candidate) bool { return c.seq == seq }
 	if i := slices.IndexFunc(x.candidates, matches); i >= 0 {
+		if showsLoss := x.candidates[i].countReply(h.DstPort); showsLoss {
+			p.suspectLoss(x, true)
+		}
 		x.candidates[i].pending = 0
 		x.candidates[i].ok = true
 	} else { // each number in bySeq belongs to a candidate or to a trial

@@ -2,13 +2,14 @@
 // the peer's reflector to reply from the frontend. That shows the best forwarding mode of each path, and its MTU.
 // Whether the peer's firewall and server let clients in shows only in real handshakes.
 //
-// paths.go decides which probes are due, roundtrip.go times them, reflector.go replies to those of peers, and
-// this file does the I/O.
+// paths.go decides which probes are due, roundtrip.go times them, loss.go measures how many get lost, reflector.go
+// replies to those of peers, and this file does the I/O.
 package probe
 
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"slices"
@@ -20,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
@@ -56,6 +58,7 @@ type Prober struct {
 	// of those of peers.
 	replies     chan header.Packet
 	reflections chan probe
+	alerts      chan string // the peers whose probes have carried an alert
 }
 
 // wired is what SetPeers was last told.
@@ -82,6 +85,7 @@ func New(cfg Config) *Prober {
 		rewired:     make(chan struct{}, 1),
 		replies:     make(chan header.Packet, maxProbeReplies),
 		reflections: make(chan probe, maxProbeReplies),
+		alerts:      make(chan string, maxMeasurements),
 	}
 	p.wired.Store(&wired{own: new(frontends.Own)})
 	p.observed.Store(new(observed))
@@ -130,6 +134,7 @@ func (p *Prober) Run(ctx context.Context) error {
 	}
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+	var nextLossProbes <-chan time.Time // nil while no measurement runs
 	for {
 		before := p.Results()
 		select {
@@ -140,8 +145,15 @@ func (p *Prober) Run(ctx context.Context) error {
 		case <-p.rewired:
 			timer.Reset(p.sendProbes())
 		case reply := <-p.replies:
-			p.table.handleReply(&reply, time.Now(), p.logPath)
+			p.handleReply(&reply)
 			p.receiveReplies()
+		case peer := <-p.alerts:
+			p.table.handleAlert(peer)
+		case <-nextLossProbes:
+			nextLossProbes = nil
+		}
+		if nextLossProbes == nil {
+			nextLossProbes = p.sendLossProbes()
 		}
 		p.table.publish()
 		if now := p.Results(); now != before {
@@ -158,18 +170,49 @@ func (p *Prober) sendProbes() time.Duration {
 	p.receiveReplies() // the probes whose replies still wait in the queue would count as lost
 	p.table.setTargets(p.listTargets())
 	probes, wait := p.table.nextProbes(time.Now(), p.logPath)
+	p.sendAll(probes)
+	return wait
+}
+
+// sendLossProbes sends the next probe of each measurement. The result says when to do that again, and is nil if none runs.
+func (p *Prober) sendLossProbes() <-chan time.Time {
+	probes := p.table.measureLoss(time.Now(), p.logLoss)
+	if len(probes) == 0 {
+		return nil
+	}
+	p.sendAll(probes)
+	return time.After(measureInterval)
+}
+
+func (p *Prober) sendAll(probes []probe) {
 	for i := range probes {
 		_ = p.send(&probes[i].Packet, probes[i].mode, probes[i].mtu) // a failure counts as a lost probe
 		p.receiveReplies()
 	}
-	return wait
 }
 
 // receiveReplies passes the replies that are waiting to the table.
 func (p *Prober) receiveReplies() {
 	for range len(p.replies) {
-		p.table.handleReply(new(<-p.replies), time.Now(), p.logPath)
+		p.handleReply(new(<-p.replies))
 	}
+}
+
+func (p *Prober) handleReply(h *header.Packet) {
+	now := time.Now()
+	p.table.handleReply(h, now, p.logPath)
+	p.table.handleLossReply(h, now)
+}
+
+// logLoss logs that the path to a peer loses a percentage of its packets, or with 0 that it is sound again.
+func (p *Prober) logLoss(peer string, percent int) {
+	p.table.publish() // first, since the log may block
+	if percent == 0 {
+		p.log.Info("the path to a peer no longer loses many packets", "event", "path-sound", "peer", peer)
+		return
+	}
+	p.log.Warn("the path to a peer loses many packets, so new connections avoid it: "+eligibility.LossAdvice,
+		"event", "path-lossy", "peer", peer, "loss", fmt.Sprintf("%d%%", percent))
 }
 
 // logPath logs that a path is broken, or works again. It skips silent hosts, which the log has named already.
@@ -227,6 +270,7 @@ func (p *Prober) listTargetsAt(m *reports.Member, w *wired, isInUse bool) (list 
 				shared: frontends.PeerHas(m, frontend),
 				silent: m.State == reports.Stale || m.State == reports.Down,
 				unused: !isInUse,
+				missed: m.Missed,
 			})
 		}
 		list[i].services = append(list[i].services, path)

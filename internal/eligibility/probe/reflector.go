@@ -18,6 +18,7 @@ import (
 // An offer says that this host serves what a peer redirects from some ports of one of its frontends.
 type offer struct {
 	peer    dpr.PeerID
+	name    string // the peer's ID in reports
 	node    netip.Addr
 	service *dpr.Service // with one range of ports
 	tags    []uint32     // the tags that the peer's probes may have, one for each key
@@ -32,7 +33,7 @@ func probeTag(key clusterkey.Signer, from, to netip.Addr) uint32 {
 
 // addOffers adds what this host serves for a peer, with which it shares some frontends.
 func (w *wired) addOffers(keys []clusterkey.Signer, peer *dpr.Peer, shared []netip.Addr) {
-	o := offer{peer: peer.ID, node: peer.Node.Addr()}
+	o := offer{peer: peer.ID, name: peer.Name, node: peer.Node.Addr()}
 	for _, key := range keys {
 		o.tags = append(o.tags, probeTag(key, o.node, w.own.Node.Addr()))
 	}
@@ -93,6 +94,12 @@ func (p *Prober) queueReflection(h *header.Packet) {
 	o := findOffer(p.wired.Load().offers[h.Destination().Addr()], h)
 	if o == nil {
 		return
+	}
+	if h.Seq&alertBit != 0 {
+		select {
+		case p.alerts <- o.name:
+		default: // the peer's next probe repeats the alert
+		}
 	}
 	reset := header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: datapath.ProbeWindow}
 	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), reset)}

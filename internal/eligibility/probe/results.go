@@ -38,6 +38,9 @@ type PathStatus struct {
 	// Narrow says that full-size packets are lost on the path. [Results.ModeTo] returns the MTU that the
 	// probes have found instead.
 	Narrow bool
+	// Loss is the percentage of probes that get lost on the way to the peer or back, if that is so many that new
+	// connections avoid the peer. Otherwise it is 0.
+	Loss int
 }
 
 // A pathResult is the state of one service's path.
@@ -72,6 +75,11 @@ func (r *Results) CanRelay(peer string) bool {
 		}
 	}
 	return true
+}
+
+// IsLossy reports whether the paths to a peer lose many packets.
+func (r *Results) IsLossy(peer string) bool {
+	return slices.ContainsFunc(r.byPeer[peer], func(p pathResult) bool { return p.Loss > 0 })
 }
 
 // Evidence returns what the probes say about the path to a peer for one of this host's frontends.

@@ -64,6 +64,8 @@ const (
 	NoHandshake
 	// ServerFails means that the peer's server accepts clients, but does not seem to serve them.
 	ServerFails
+	// Lossy means that the path loses many packets. It gets no trials, since probes tell when that ends.
+	Lossy
 )
 
 // Ejects reports whether new flows avoid the path, apart from a few trials.

@@ -22,6 +22,7 @@ type Description struct {
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
 	MTU     map[string]int `json:"mtu"`     // see status.Status.RouteMTU
+	Loss    map[string]int `json:"loss"`    // in percent, for the peers whose paths are lossy
 
 	Settings []status.CommonSetting   `json:"settings"`
 	DryRuns  map[string]status.DryRun `json:"dry_runs"` // by service, for those that it can serve
@@ -30,6 +31,7 @@ type Description struct {
 // Describe returns the description of this host.
 func Describe(s *status.Status) Description {
 	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU, Settings: s.Settings.Common}
+	p.Loss = listLoss(s)
 	p.DryRuns = make(map[string]status.DryRun)
 	for name, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)

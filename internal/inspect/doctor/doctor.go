@@ -184,6 +184,7 @@ func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
 		return
 	}
 	theirs, running := h.examineChannel(ctx, f, id)
+	h.examineLoss(f, id, &theirs)
 	text := ""
 	if silent {
 		text = fmt.Sprintf("%s receives no reports from %s: %s", h.ID, id, h.hintForNoReports(id, &theirs))

@@ -182,3 +182,15 @@ func TestJudgeDryRun(t *testing.T) {
 		require.Contains(t, judgeDryRun([]dryRunHost{host("a", "b", 100, tt.atA), host("b", "a", tt.connsAtB, tt.atB)}), tt.want, name)
 	}
 }
+
+func TestBothEndsNameALossyPathAlike(t *testing.T) {
+	a := Host{Status: &status.Status{ID: "a", Paths: map[string][]probe.PathStatus{"b": {{Loss: 28}, {Loss: 28}}, "c": {{}}}}}
+	b := Host{Status: &status.Status{ID: "b", Paths: map[string][]probe.PathStatus{"a": {{Loss: 31}}}}}
+	var f findings
+	a.examineLoss(&f, "b", new(Describe(b.Status)))
+	b.examineLoss(&f, "a", new(Describe(a.Status)))
+	a.examineLoss(&f, "c", new(Description))
+	require.Contains(t, f.list[0].Text, "between a and b loses about 31 %")
+	require.Equal(t, f.list[0].Text, f.list[1].Text)
+	require.Equal(t, "ok", f.list[2].Level)
+}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
@@ -91,7 +92,8 @@ func checkConntrackRoom(folder string) error {
 func examineExclusions(f *findings, s *status.Status) {
 	found := false
 	for _, x := range s.Exclusions {
-		if x.Fault && !x.IsShownAsPath() {
+		hasOwnFinding := x.IsShownAsPath() || x.Reason == string(eligibility.PathLossy)
+		if x.Fault && !hasOwnFinding {
 			f.add("eligibility", x.Host, "bad", x.Sentence(s.ID))
 			found = true
 		}

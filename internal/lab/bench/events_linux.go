@@ -65,6 +65,7 @@ var events = []event{
 	{name: "loss", description: "3 % of all packets lost for 30 s", seconds: 30, do: func(c *faultCluster) error {
 		return c.dropPackets(30, lab.Loss{OneIn: 33})
 	}},
+	{name: "lossy", description: "a third of the packets for a host that no client dials lost for 30 s", seconds: 40, forbidsTakeover: true, do: (*faultCluster).loseAtLastHost},
 	{name: "clock", description: "the first host's clock, an hour ahead, corrected before its router crashes", seconds: 15, do: (*faultCluster).correctClock},
 	{name: "dead", description: "the first host loses power for good", short: true, seconds: 20, permanent: true, do: powerOffHosts(0)},
 	reboot(1), reboot(20), reboot(70),
@@ -173,6 +174,29 @@ func (c *faultCluster) splitPartially() error {
 	first := c.Hosts[:1]
 	second := c.Hosts[1:2]
 	return c.dropPackets(40, lab.Loss{From: first, To: second}, lab.Loss{From: second, To: first})
+}
+
+// loseAtLastHost makes the switch drop a third of the frames for the last host. It returns an error if that host still
+// gets new connections after 10 s.
+func (c *faultCluster) loseAtLastHost() (err error) {
+	last := len(c.Hosts) - 1
+	defer func() { err = errors.Join(err, c.SetLosses()) }()
+	if err := errors.Join(c.SetLosses(lab.Loss{To: c.Hosts[last:], OneIn: 3}), c.Sleep(10*time.Second)); err != nil {
+		return err
+	}
+	for range 200 {
+		name, err := c.callServer(c.client, c.frontends[0], cmdName, 1)
+		if err != nil {
+			return err
+		}
+		if name[0] == serverName(last) {
+			return errors.New("the lossy host still gets new connections")
+		}
+		if err := c.Sleep(100 * time.Millisecond); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // checkNoTakeover returns an error if one of the running routers has ever announced a takeover.

@@ -1,0 +1,237 @@
+package probe
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/loss"
+)
+
+// The rounds of probes are too rare to tell a bad link from bad luck. So a lost probe or report only starts a
+// measurement: a quick series of probes, which ends as soon as the verdict is certain. A sound cluster makes none.
+//
+// If only the packets for one host get lost, that host notices first, since it misses reports. But it is the others that
+// redirect to it. So its probes carry an alert, which makes each peer measure for itself.
+//
+// Lateness is no loss. A probe counts as lost only if a later one has got its reply, as in RFC 8985.
+
+const (
+	// measureInterval is the time between two probes of a measurement.
+	measureInterval = 50 * time.Millisecond
+	// maxMeasurements is how many may run at once. Together they cost no more than the rounds may.
+	maxMeasurements = int(measureInterval / probeSpacing)
+	// reorderWindow is how long after the reply to a later probe a reply may still come.
+	reorderWindow = 100 * time.Millisecond
+	// maxReplyGap is the longest time without a reply that counts as loss. After a longer one, a router may have
+	// stalled, and after 0.75 s the kernel no longer gives it any probes.
+	maxReplyGap = 600 * time.Millisecond
+	// maxUnsettled is how many probes may await their fate. If there are more, the measurement is put off.
+	maxUnsettled = 40
+	// remeasureAfter is the pause after a measurement that has not found the path sound.
+	remeasureAfter = 5 * time.Second
+	// lossSamples is roughly how many of the latest probes the loss is computed from.
+	lossSamples = 200
+	// alertBit is set in the sequence number of a probe that carries an alert, and in no other.
+	alertBit = 1
+)
+
+// A lossMeter measures the loss to a peer and back. It exists from the first sign of loss until the path is found sound.
+// The verdict holds for all paths to the peer, since they normally share their links.
+type lossMeter struct {
+	path     *probedPath // the one that is measured
+	detector loss.Detector
+	alerts   bool // this host has noticed the loss by itself, so its probes carry an alert
+
+	dueAt     time.Time   // when the current or next measurement is due
+	isRunning bool        // a measurement is under way
+	unsettled []lossProbe // its probes that are not counted yet, oldest first
+	lastReply time.Time   // when it last got a reply, or began
+
+	counted int // probes whose fate is known
+	lost    int // those of them that were lost
+	percent int // the loss as of the last verdict; 0 until the path is found lossy
+}
+
+// A lossProbe is one probe of a measurement.
+type lossProbe struct {
+	seq       uint32
+	repliedAt time.Time // zero without a reply
+}
+
+// suspectLoss starts to measure a path, unless its peer has a meter already.
+func (p *pathTable) suspectLoss(x *probedPath, alerts bool) {
+	if x.best == nil || p.meters[x.key.peer] != nil {
+		return
+	}
+	m := &lossMeter{path: x, alerts: alerts}
+	m.detector.Add(1)
+	p.meters[x.key.peer] = m
+}
+
+// handleAlert starts to measure the path to a peer that has sent an alert. It sends none back, or the two would never stop.
+func (p *pathTable) handleAlert(peer string) {
+	if p.meters[peer] != nil {
+		return
+	}
+	if x := p.findWorkingPath(peer); x != nil {
+		p.suspectLoss(x, false)
+	}
+}
+
+func (p *pathTable) findWorkingPath(peer string) *probedPath {
+	for key, x := range p.paths {
+		if key.peer == peer && x.best != nil {
+			return x
+		}
+	}
+	return nil
+}
+
+// lossTo returns the loss on the paths to a peer in percent, or 0 unless they are lossy.
+func (p *pathTable) lossTo(peer string) int {
+	if m := p.meters[peer]; m != nil {
+		return m.percent
+	}
+	return 0
+}
+
+// measureLoss advances the measurements, and returns their next probes. While there are any, call it at each
+// measureInterval. It calls log when a path is found lossy, and with a loss of 0 when it is sound again.
+func (p *pathTable) measureLoss(now time.Time, log func(peer string, percent int)) (probes []probe) {
+	var due []*lossMeter
+	running := 0
+	for peer, m := range p.meters {
+		if m.isRunning {
+			p.evaluateLoss(peer, m, now, log)
+		} else if !now.Before(m.dueAt) {
+			due = append(due, m)
+		}
+		if m.isRunning {
+			running++
+		}
+	}
+
+	slices.SortFunc(due, func(a, b *lossMeter) int { return a.dueAt.Compare(b.dueAt) })
+	for _, m := range due {
+		if running < maxMeasurements && p.startMeasurement(m, now) {
+			running++
+		}
+	}
+
+	for _, m := range p.meters {
+		if m.isRunning {
+			probes = append(probes, m.nextProbe(now))
+		}
+	}
+	return probes
+}
+
+// startMeasurement reports whether there is a path to measure.
+func (p *pathTable) startMeasurement(m *lossMeter, now time.Time) bool {
+	if m.path.best == nil {
+		other := p.findWorkingPath(m.path.key.peer)
+		if other == nil {
+			m.rest(now)
+			return false
+		}
+		m.path = other
+	}
+	m.isRunning = true
+	m.lastReply = now
+	return true
+}
+
+// evaluateLoss ends a measurement if it has a verdict, or cannot get one now.
+func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log func(string, int)) {
+	if hasVerdict := m.settle(); !hasVerdict {
+		if m.path.best == nil || len(m.unsettled) >= maxUnsettled {
+			m.rest(now)
+		}
+		return
+	}
+	m.rest(now)
+	wasLossy := m.percent > 0
+	isLossy := m.detector.IsLossy()
+	if isLossy {
+		m.percent = max(100*m.lost/m.counted, 1)
+	} else {
+		delete(p.meters, peer)
+	}
+	if isLossy || wasLossy {
+		p.outdated = true
+	}
+	if isLossy != wasLossy {
+		log(peer, p.lossTo(peer))
+	}
+}
+
+// settle counts the probes whose fate is known by now, and reports whether they have led to a verdict.
+func (m *lossMeter) settle() (hasVerdict bool) {
+	for {
+		lost := slices.IndexFunc(m.unsettled, func(q lossProbe) bool { return !q.repliedAt.IsZero() })
+		if lost < 0 {
+			return false
+		}
+		// It takes a reply to end the wait, since this router may have stalled with the missing one in its queue.
+		mayBeReordered := lost > 0 && m.lastReply.Sub(m.unsettled[lost].repliedAt) < reorderWindow
+		if mayBeReordered {
+			return false
+		}
+		m.unsettled = m.unsettled[lost+1:]
+		if m.counted >= lossSamples {
+			m.counted /= 2
+			m.lost /= 2
+		}
+		m.counted += lost + 1
+		m.lost += lost
+		m.detector.Add(uint64(lost))
+		if m.detector.IsCertain() {
+			return true
+		}
+	}
+}
+
+// rest ends a measurement, and schedules the next.
+func (m *lossMeter) rest(now time.Time) {
+	m.isRunning = false
+	m.unsettled = nil
+	m.dueAt = now.Add(remeasureAfter)
+}
+
+// nextProbe returns a probe like those of the path's best candidate. It is as long, since a bad cable hits long packets most.
+func (m *lossMeter) nextProbe(now time.Time) probe {
+	c := candidate{mode: m.path.best.mode, mtu: m.path.best.mtu, seq: rand.Uint32() &^ alertBit}
+	if m.alerts {
+		c.seq |= alertBit
+	}
+	m.unsettled = append(m.unsettled, lossProbe{seq: c.seq})
+	return m.path.newProbe(&c, now)
+}
+
+// handleLossReply records a reply if it belongs to a measurement.
+func (p *pathTable) handleLossReply(h *header.Packet, now time.Time) {
+	for _, m := range p.meters {
+		i := slices.IndexFunc(m.unsettled, func(q lossProbe) bool { return q.seq == h.Ack-1 })
+		if i < 0 {
+			continue
+		}
+		m.unsettled[i].repliedAt = now
+		if now.Sub(m.lastReply) > maxReplyGap {
+			m.unsettled = slices.DeleteFunc(m.unsettled, func(q lossProbe) bool { return q.repliedAt.IsZero() })
+		}
+		m.lastReply = now
+	}
+}
+
+// countReply records a reply to the candidate's probe from a port, and reports whether it shows that earlier ones were lost.
+func (c *candidate) countReply(port uint16) (showsLoss bool) {
+	c.unanswered = max(c.unanswered-1, 0)
+	if port != c.lastPort {
+		return false // the reply is late, and the others may be, too
+	}
+	showsLoss = c.ok && c.unanswered > 0
+	c.unanswered = 0
+	return showsLoss
+}

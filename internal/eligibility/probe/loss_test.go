@@ -1,0 +1,157 @@
+package probe
+
+import (
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A fate says when the reply to a probe comes, unless it is lost.
+type fate func(rng *rand.Rand) (delay time.Duration, isLost bool)
+
+func losing(percent int, roundTrip time.Duration) fate {
+	return func(rng *rand.Rand) (time.Duration, bool) { return roundTrip, rng.IntN(100) < percent }
+}
+
+// A link joins a running Prober to its peer, by the simulated clock.
+type link struct {
+	*fixture
+	mu      sync.Mutex
+	fate    fate
+	alerted bool // a probe has carried an alert
+}
+
+func withLink(t *testing.T, seed uint64, test func(*testing.T, *link)) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &link{fixture: newFixture(web), fate: losing(0, time.Millisecond)}
+		rng := rand.New(rand.NewPCG(seed, 0))
+		l.send = func(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.sent++
+			l.alerted = l.alerted || parsed(t, *p).Seq&alertBit != 0
+			if delay, isLost := l.fate(rng); !isLost {
+				reply := replyTo(t, *p)
+				time.AfterFunc(delay, func() { l.consume(&reply) })
+			}
+			return nil
+		}
+		l.report(offerOf("web", "192.0.2.2"))
+		go l.Run(t.Context())
+		time.Sleep(10*time.Second + time.Second/3)
+		test(t, l)
+	})
+}
+
+// set changes the fate of the next probes. It returns how many were sent since the last call.
+func (l *link) set(f fate) (sent int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.fate = f
+	sent, l.sent = l.sent, 0
+	return sent
+}
+
+// timeUntil returns how long it takes until the path has a verdict, or two minutes.
+func (l *link) timeUntil(isLossy bool) (took time.Duration) {
+	const step = 250 * time.Millisecond
+	for ; l.Results().IsLossy("b") != isLossy && took < 2*time.Minute; took += step {
+		time.Sleep(step)
+		synctest.Wait()
+	}
+	return took
+}
+
+// Only the rounds of probes start these measurements, as with gossip. Lost reports would start them sooner.
+func TestLossIsNoticedAndForgotten(t *testing.T) {
+	for percent, limit := range map[int]time.Duration{15: time.Minute, 30: 10 * time.Second, 70: 10 * time.Second} {
+		for _, roundTrip := range []time.Duration{time.Millisecond, 300 * time.Millisecond} {
+			var times []time.Duration
+			for seed := range uint64(20) {
+				withLink(t, seed, func(t *testing.T, l *link) {
+					l.set(losing(percent, roundTrip))
+					times = append(times, l.timeUntil(true))
+					if percent == 30 {
+						require.Equal(t, 2*time.Minute, l.timeUntil(false))
+						require.InDelta(t, percent, l.Results().Describe(nil, nil)["b"][0].Loss, 15)
+					}
+					l.set(losing(0, roundTrip))
+					require.Less(t, l.timeUntil(false), 20*time.Second)
+					require.Equal(t, 1, strings.Count(l.logged.String(), "event=path-lossy"))
+					require.Equal(t, 1, strings.Count(l.logged.String(), "event=path-sound"))
+				})
+			}
+			slices.Sort(times)
+			t.Logf("%d %% at %v: noticed after %v in the median, %v at most", percent, roundTrip, times[10], times[19])
+			require.Less(t, times[15], limit)
+			require.Less(t, times[19], time.Minute)
+		}
+	}
+}
+
+func TestWhatIsNoLossyPath(t *testing.T) {
+	phase := func(cycle time.Duration) time.Duration { return time.Duration(time.Now().UnixNano()) % cycle }
+	for name, f := range map[string]fate{
+		"rare loss": losing(2, time.Millisecond),
+		"reordering": func(rng *rand.Rand) (time.Duration, bool) {
+			return time.Duration(rng.IntN(120)) * time.Millisecond, rng.IntN(100) < 2
+		},
+		"outages": func(*rand.Rand) (time.Duration, bool) { return 0, phase(4100*time.Millisecond) < 2*time.Second },
+		"a router that stalls, so that probes first wait and are then dropped": func(*rand.Rand) (time.Duration, bool) {
+			const stall = 900 * time.Millisecond
+			at := phase(1130 * time.Millisecond)
+			return max(stall-at, 0), 750*time.Millisecond < at && at < stall
+		},
+	} {
+		withLink(t, 1, func(t *testing.T, l *link) {
+			l.set(f)
+			require.Equal(t, 2*time.Minute, l.timeUntil(true), name)
+			require.True(t, l.alerted, "%s: nothing was measured", name)
+		})
+	}
+}
+
+func TestWhatStartsAMeasurement(t *testing.T) {
+	sound := losing(0, time.Millisecond)
+	for name, tt := range map[string]struct {
+		event            func(*link)
+		measures, alerts bool
+	}{
+		"nothing": {event: func(*link) {}},
+		"a lost report": {measures: true, alerts: true, event: func(l *link) {
+			b := *l.b
+			b.Missed++
+			l.Observe([]cluster.Peer{{Member: &b, Reporting: true}}, nil)
+		}},
+		"an alert": {measures: true, event: func(l *link) {
+			to := netip.MustParseAddrPort("192.0.2.2:80")
+			from := netip.AddrPortFrom(to.Addr(), datapath.FirstProbePort)
+			l.consume(new(datapath.NewSegment(from, to, header.TCPFields{Seq: alertBit, Flags: header.SYN, Window: datapath.ProbeWindow})))
+		}},
+	} {
+		withLink(t, 1, func(t *testing.T, l *link) {
+			const ofRounds = 2 * 10
+			l.set(sound)
+			tt.event(l)
+			time.Sleep(10 * time.Second)
+			synctest.Wait()
+			require.Equal(t, tt.measures, l.set(sound) > ofRounds+5, name)
+			require.Equal(t, tt.alerts, l.alerted, name)
+			time.Sleep(10 * time.Second)
+			require.Equal(t, ofRounds, l.set(sound), name)
+			require.NotContains(t, l.logged.String(), "path-", name)
+		})
+	}
+}
