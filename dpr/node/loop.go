@@ -381,6 +381,10 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	now := time.Now()
 	current := n.view.Load()
 	members := n.table.Members(now)
+	far := make(map[string]bool)
+	for id, distance := range n.prober.Results().Distances() {
+		far[id] = distance.IsFar
+	}
 	out := n.machine.Step(cluster.Input{
 		Now:        now,
 		Members:    members,
@@ -392,6 +396,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 		NoTakeover: n.noTakeover,
 		Wanted:     n.listWanted(members),
 		Awaited:    n.listAwaited(current),
+		Far:        far,
 	})
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)

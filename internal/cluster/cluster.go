@@ -61,6 +61,8 @@ type Input struct {
 	// Awaited are the IDs of the peers whose clients wait until the peer is back or unreachable, as UDP flows and bound
 	// clients do. Until then, this host pings these peers as often as their heirs do.
 	Awaited []string
+	// Far says by ID whether a peer is at another site. A peer that is left out stays as it was, or is near at first.
+	Far map[string]bool
 }
 
 // Output is the state that the host should have, and the I/O to start. It is never changed, so any
@@ -139,6 +141,9 @@ func (m *Machine) Step(in Input) *Output {
 	m.detectFailures(listened)
 	m.pingLate(in.Awaited)
 	for _, p := range m.peers {
+		if isFar, isKnown := in.Far[p.ID]; isKnown {
+			p.far = isFar
+		}
 		m.stepTakeover(p, &in)
 	}
 	m.watchRivals()

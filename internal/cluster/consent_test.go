@@ -63,3 +63,30 @@ func TestTakeoverWaitsForAPeerThatHasLatelyReported(t *testing.T) {
 	s.powerOff(s.hosts[0])
 	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
 }
+
+func TestGatewayBreaksATieOnlyBetweenNearHosts(t *testing.T) {
+	for name, tt := range map[string]struct {
+		hosts     int
+		isFar     bool
+		takeovers int
+	}{"two zones": {2, false, 2}, "two sites": {2, true, 0}, "three sites": {3, true, 1}} {
+		s := newStory(t, tt.hosts, func(w *world) {
+			w.routed = true
+			for _, h := range w.hosts {
+				h.far = map[string]bool{"a": tt.isFar, "b": tt.isFar, "c": tt.isFar}
+			}
+		})
+		a, b := s.hosts[0], s.hosts[1]
+		a.side = 1
+		s.runFor(time.Minute)
+		require.Equal(t, tt.takeovers, s.counts[takeovers], name)
+		require.Equal(t, cluster.Dead, b.stateOf(a), name)
+
+		s.stopRouter(a)
+		a.far = nil // no probe gets through
+		s.startRouter(a)
+		s.runFor(time.Minute)
+		require.Equal(t, !tt.isFar, s.isTaken(b)(), name)
+		a.side = 0
+	}
+}

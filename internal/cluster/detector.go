@@ -45,7 +45,7 @@ type quorum struct {
 	lastLongLack time.Time // the last step at which it had long been without one
 	majority     int       // how many votes it needs
 	missingVotes int       // how many more it needs than the reports bring
-	gatewayUp    bool      // it responded to the last ping
+	gatewayUp    bool      // only the gateway gives this host its quorum: it has responded to the last ping
 	gatewayCall  call
 }
 

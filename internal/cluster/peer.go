@@ -54,7 +54,7 @@ type Peer struct {
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
 
-	pinned                      bool
+	pinned, far                 bool
 	lastSeen, diedAt, retiredAt time.Time
 	lateAfter                   time.Duration
 }
@@ -67,6 +67,7 @@ type peer struct {
 	state        State
 	reporting    bool      // Member is among the input's Members
 	timely       bool      // it is reporting, and its last report is not late
+	far          bool      // it is at another site
 	heardBadly   bool      // many of its reports were lost before the last one that came here
 	pinned       bool      // the flows that it serves for others outlive its router
 	lastReceived time.Time // when its last report was read here
@@ -93,6 +94,7 @@ type savedState struct {
 	phase      Phase
 	hasStandby bool
 	expected   bool // it is not declared dead
+	far        bool
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -239,7 +241,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 	if m.isDeclaredDead(p) {
 		died = p.diedAt
 	}
-	current := savedState{state: p.state, phase: p.takeover.Phase, hasStandby: hasStandby, expected: died.IsZero()}
+	current := savedState{state: p.state, phase: p.takeover.Phase, hasStandby: hasStandby, expected: died.IsZero(), far: p.far}
 	if current != p.saved {
 		p.saved = current
 		m.out.Save = true
@@ -254,6 +256,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		SyncFailed: p.sync.failed,
 		Takeover:   p.takeover.Takeover,
 		pinned:     p.pinned,
+		far:        p.far,
 		lastSeen:   p.lastSeen,
 		diedAt:     died,
 		retiredAt:  p.retiredAt,

@@ -35,6 +35,8 @@ type Record struct {
 	// taken over.
 	HasStandby bool         `json:"has_standby,omitzero"`
 	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
+	// Far says that the host is at another site. Only the next router heeds it, which cannot measure that during a cut.
+	Far bool `json:"far,omitzero"`
 }
 
 // An Offer lists the addresses at which a host offers a service; see reports.ServiceReport.
@@ -108,6 +110,7 @@ func (p *Peer) record(now time.Time) Record {
 		SinceSeen:   now.Sub(p.lastSeen),
 		HasStandby:  p.HasStandby,
 		TakenOver:   p.Takeover.Addrs,
+		Far:         p.far,
 	}
 	if !p.diedAt.IsZero() {
 		r.DeclaredDead = true
@@ -253,6 +256,7 @@ func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p.lastSeen = m.now.Add(-r.SinceSeen)
 	p.detector.dead = r.State == Dead
 	p.rivalry.incarnation = r.Incarnation
+	p.far = inherited && r.Far
 	p.inherited = inherited && r.State < Dead
 	if inherited && r.HasStandby {
 		p.lastStandby = m.now

@@ -198,6 +198,11 @@ func (m *Machine) shouldTakeOver(owner *peer) bool {
 	if owner.detector.lostPings < maxLostPings || !m.quorum.holds() {
 		return false
 	}
+	// The gateway says nothing about the way to another site, so the owner's clients may well reach it. The owner is
+	// unreachable all the same: the flows that this host has redirected to it cannot go on.
+	if owner.far && m.quorum.gatewayUp {
+		return false
+	}
 	wasTakenOverTwice := m.since(t.previous[0]) < dampingWindow
 	mayBeBackSoon := m.since(owner.lastReport) < m.cfg.GracePeriod
 	if wasTakenOverTwice && mayBeBackSoon {

@@ -76,7 +76,8 @@ type host struct {
 	frontends  []netip.Addr
 	pinned     bool
 	noTakeover bool
-	awaited    []string // see cluster.Input
+	awaited    []string        // see cluster.Input
+	far        map[string]bool // what its probes say about its peers
 
 	on          bool
 	kernel      kernel

@@ -42,6 +42,8 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 		return Obstacle{"takeover is turned off", "turn it on, or " + cureByDNS}
 	case len(willing) == 0:
 		return Obstacle{Why: "no peer that could is running"}
+	case survivors == 1 && absent == 1 && s.Distances[willing[0].ID].IsFar:
+		return Obstacle{"two distant hosts never take each other over, since a cut between them looks like a death", "add a third host and set move, or " + cureByDNS}
 	case first < 0:
 		return Obstacle{"no peer is on the same network", cureByMove}
 	case absent > 1 && survivors <= absent:

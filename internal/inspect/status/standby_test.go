@@ -15,6 +15,7 @@ import (
 func TestFindObstacle(t *testing.T) {
 	own := netip.MustParseAddr("192.0.2.1")
 	elsewhere := netip.MustParseAddr("198.51.100.1")
+	far := map[string]probe.Distance{"b": {IsFar: true}, "c": {IsFar: true}}
 	for name, tt := range map[string]struct {
 		mode   dpr.ForwardingMode
 		change func(s *Status)
@@ -33,6 +34,12 @@ func TestFindObstacle(t *testing.T) {
 			s.Members[1].NoTakeover = true
 			s.Members[2].State = reports.Down
 		}, "no peer that could"},
+		"three sites": {dpr.L2, func(s *Status) { s.Distances = far }, ""},
+		"two zones":   {dpr.L2, func(s *Status) { s.Members = s.Members[:2] }, ""},
+		"two sites": {dpr.L2, func(s *Status) {
+			s.Members = s.Members[:2]
+			s.Distances = far
+		}, "two distant hosts"},
 		"a second network": {dpr.L2, func(s *Status) {
 			s.Members[0].Frontends = []netip.Addr{own, elsewhere}
 			s.Services["mail"] = ServiceState{Addrs: []netip.Addr{elsewhere}}
