@@ -508,3 +508,35 @@ func TestHandshakesAreBounded(t *testing.T) {
 	require.Greater(t, asked, 4096)
 	require.LessOrEqual(t, asked, 8192)
 }
+
+func TestDistantPeerGetsItsRoundTripToReply(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2", RoundTrip: 300 * time.Millisecond}, {Name: "h3"}}))
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		h.send(syn, 1000, 0)
+		for _, p := range h.after(440 * time.Millisecond) {
+			h.requireForward(p, "h2")
+		}
+		sent := h.after(20 * time.Millisecond)
+		require.Len(t, sent, 1)
+		require.Equal(t, dpr.ToStack, sent[0].Verdict)
+	})
+}
+
+func TestRedispatchHeedsPrices(t *testing.T) {
+	const ms = time.Millisecond
+	for want, waitAtH2 := range map[string]time.Duration{"h2": 100 * ms, "h3": 900 * ms} {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			h.choose("self")
+			hosts := []lb.Host{
+				{ID: "h1", Weight: 1, Flags: lb.Local},
+				{ID: "h2", Weight: 1, Age: ms, Price: 90 * ms, Conns: 40, Rate: 40, MeanWait: waitAtH2},
+				{ID: "h3", Weight: 1, Age: ms, Price: 240 * ms, MeanWait: 100 * ms},
+			}
+			require.NoError(t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, nil, h.now))
+			require.Equal(t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
+			require.Equal(t, dpr.Drop, h.fixture.fromNetwork(h.reset(1)).Verdict)
+			h.requireForward(h.after(0)[0], want)
+		})
+	}
+}

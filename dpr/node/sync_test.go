@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -145,5 +146,22 @@ func TestRepliesWaitForTheEntryHost(t *testing.T) {
 		<-time.After(3 * time.Second)
 		restore()
 		<-time.After(5 * time.Second)
+	})
+}
+
+// A first call takes five round trips. If the new router gave up its peers before that, it would stop holding the
+// packets of the connections that they serve.
+func TestDistantEntryHostReboots(t *testing.T) {
+	logtest.Expect(t, logtest.Late)
+	requireSurvival(t, func(c *testbed, a *machine) {
+		for range 10 { // so that packets come at all times
+			c.servedBy(a, c.machines[1:]...)
+			<-time.After(70 * time.Millisecond)
+		}
+		must(c.machines[2].endpoint.Load().SetLink(dprtest.Link{Delay: 150 * time.Millisecond}))
+		a.powerOff()
+		a.boot()
+		a.startRouter()
+		<-time.After(10 * time.Second)
 	})
 }

@@ -284,3 +284,18 @@ func FuzzNotice(f *testing.F) {
 		}
 	})
 }
+
+func TestNearPeersAreWatchedFirst(t *testing.T) {
+	const hosts, nearPeers = 30, 6
+	s := &lb.Snapshot{Hosts: []lb.Host{{ID: "h0", Weight: 1, Flags: lb.Local}}}
+	for i := 1; i < hosts; i++ {
+		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprint("h", i), Weight: 1, Age: 1})
+		if i > nearPeers {
+			s.Hosts[i].Price = 90 * time.Millisecond
+		}
+	}
+	newNoticeNet(t, 1).hosts["h0"].Attach("www", s, 0)
+	for _, h := range s.Hosts[1 : 1+nearPeers] {
+		require.NotNil(t, h.Notice, h.ID)
+	}
+}
