@@ -67,7 +67,7 @@ func (l layout) switchOff(s *site, moves bool) {
 	s.closeHeld(func(c *connection) bool { return !c.isRedirected() })
 
 	isTakenOver := l.arpSuffices || moves
-	mayStop := isTakenOver && !l.filters // behind a filter, the replies need h1
+	mayStop := isTakenOver && !l.filters                                   // behind a filter, the replies need h1
 	await(t, "the commands give the right advice", func() (string, bool) { // the probes may still be looking for the best mode
 		drained, status := h1.carom("drain", "--wait", "--timeout", "30s")
 		require.Zero(t, status, drained)
