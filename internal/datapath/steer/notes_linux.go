@@ -66,5 +66,12 @@ func (t *table) addFlowList(l flowList, flow match, size int, timeouts flowstate
 
 	// These are the two states of flowstate.OfUDP.
 	t.addRule(chain, in(flow, l.shortFlows()), flow, keepInSet(l.shortFlows(), timeouts.Flow), leaveChain)
-	t.addRule(chain, flow, keepInSet(l.shortFlows(), timeouts.New))
+	t.addRule(chain, keepAsNew(flow, l.shortFlows(), timeouts))
+}
+
+// keepAsNew keeps a flow in a set for the timeout of a new flow. An element retains the timeout with which it was made,
+// and a saved ruleset does not load if an element expires later than that. So it is made with the longest timeout first.
+func keepAsNew(flow match, set string, timeouts flowstate.UDPTimeouts) match {
+	longest := max(timeouts.New, timeouts.Flow)
+	return slices.Concat(flow, keepInSet(set, longest), flow, keepInSet(set, timeouts.New))
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -664,8 +665,12 @@ func TestSavedRulesetLoads(t *testing.T) {
 		require.True(t, r.Add(Tuple{dpr.TCP, at(a.client, 1), at(a.own, 80)}, 1<<31))
 	}
 	r.Heartbeat()
+	session := dpr.FlowKey{Client: at(v4.client, 2), Frontend: at(v4.own, 53)}
+	r.Renew(session, flowstate.UDPNew)
+	r.Renew(session, flowstate.UDPFlow)
 	saved := nft(r.server, "", "list", "ruleset")
 	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . tcp . 1 . 80")
+	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . udp . 2 . 53")
 
 	booted, err := r.lab.AddHostWithPorts("booted")
 	require.NoError(t, err)
@@ -692,6 +697,28 @@ func TestSavedRulesetLoads(t *testing.T) {
 	require.NoError(t, r.Apply(defaultState()))
 	r.awaitSteering(t)
 	r.expect(t, stack, r.client, r.tcp(at(v4.client, 1), at(v4.own, 80), ack))
+}
+
+// A new router deletes the flows that have ended meanwhile before it applies its rules.
+func TestDeleteBeforeApply(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	require.NoError(t, r.Apply(defaultState()))
+	for _, a := range []addrs{v4, v6} {
+		require.True(t, r.Add(Tuple{dpr.TCP, at(a.client, 1), at(a.own, 80)}, 1<<31))
+	}
+	r.stop(t, true)
+	r.open(t, Config{})
+	r.RouteControl()
+	inherited, err := r.All()
+	require.NoError(t, err)
+	require.Len(t, inherited, 2)
+	for tuple := range inherited {
+		r.Delete(tuple)
+	}
+	left, err := r.All()
+	require.NoError(t, err)
+	require.Empty(t, left)
 }
 
 func TestOpenNamesRemedy(t *testing.T) {

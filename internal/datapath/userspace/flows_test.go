@@ -59,4 +59,8 @@ func TestInheritingOneFlowMoreThanFits(t *testing.T) {
 		kernel.leases[flow(i)] = time.Minute
 	}
 	require.Len(t, inherit(kernel), maxFlows+1, "no translated flow is lost")
+
+	kernel.leases = nil
+	kernel.sessions = steer.TimesLeft{flow(100): time.Minute}
+	require.Contains(t, inherit(kernel), flow(0), "nor one whose server alone has gone on sending")
 }

@@ -60,6 +60,8 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 
 func (c *countingTuples) All() (map[steer.Tuple]uint32, error) { return maps.Clone(c.has), nil }
 
+func (*countingTuples) Answered() (_, _ steer.TimesLeft, _ error) { return nil, nil, nil }
+
 func (*countingTuples) Leases() (steer.TimesLeft, error) { return nil, nil }
 
 // socketsAt has a connection for each client port that is true.
