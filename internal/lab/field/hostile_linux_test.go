@@ -69,8 +69,8 @@ var hostileSituations = []situation{
 			s.host(1).startServer("other", ":500")
 		},
 	},
-	{name: "fragment-changes-interface", warns: []string{logtest.ServerDown}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("eth0"), play: sneakFragments},
-	{name: "fragment-for-loopback-address", warns: []string{logtest.ServerDown, "some of a peer's addresses"}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("lo"), play: sneakFragments},
+	{name: "fragment-changes-interface", warns: []string{"table-filling", logtest.ServerDown}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("eth0"), play: sneakFragments},
+	{name: "fragment-for-loopback-address", warns: []string{"table-filling", logtest.ServerDown, "some of a peer's addresses"}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("lo"), play: sneakFragments},
 	{
 		// h1's server is down, and four peers drop the client's packets. h1's server starts when all have had the SYN.
 		name: "fifth-try", warns: []string{logtest.ServerDown}, hosts: 5, noNAT: true, manual: true, play: tryFifthHost,

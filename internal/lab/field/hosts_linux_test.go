@@ -156,7 +156,7 @@ var hostSituations = []situation{
 			await(s.t, "both hosts know what h2 does", func() (string, bool) {
 				out, _ := s.host(1).carom("doctor")
 				require.NotRegexp(s.t, "h3: it does not respond|carom forget|packets are lost", out)
-				return out, strings.Count(out, "h2 is on, but drops packets") == 2
+				return out, strings.Contains(out, "h2 is on, but drops packets of h1") && strings.Contains(out, "likewise from h3 to h2")
 			})
 			s.host(2).shell("nft delete table ip deaf")
 		},

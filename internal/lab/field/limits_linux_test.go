@@ -22,6 +22,7 @@ var limitSituations = []situation{
 	{
 		// More forged datagrams reach h1 than its tables have room for.
 		name:    "udp-flood",
+		warns:   []string{"table-filling"},
 		arrange: func(s *site) { s.configureAll("services", webAndGame) },
 		play: func(s *site) {
 			require.NoError(s.t, s.flood(20_000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), s.host(1)) }))
@@ -44,6 +45,7 @@ var limitSituations = []situation{
 	{
 		// Forged SYNs reach h1, fewer than syn_rate, but more than its starved router can take.
 		name: "syn-flood", hosts: 2, heavy: true,
+		warns: []string{"table-filling"},
 		play: func(s *site) {
 			h1 := s.host(1)
 			holdConnections(s)
