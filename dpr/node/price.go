@@ -45,9 +45,10 @@ func (n *router) describeDryRun(s *Service, members []reports.Member) *status.Dr
 		return nil
 	}
 	run := &status.DryRun{
-		HasWaits: s.Proto == dpr.TCP || s.Load != nil,
-		Waits:    n.notifier.Waits(s.Name, price.HistorySpan),
-		Prices:   make(map[string]time.Duration),
+		HasWaits:  s.Proto == dpr.TCP || s.Load != nil,
+		Waits:     n.notifier.Waits(s.Name, price.HistorySpan),
+		Prices:    make(map[string]time.Duration),
+		Unhealthy: !n.monitor.Health(s.Name).Healthy,
 	}
 	responseBytes := findResponseBytes(s.Name, members)
 	for peer, r := range n.view.Load().routes {

@@ -284,6 +284,8 @@ func viewStop(s *status.Status) Stop {
 		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), forwarded)
 	case served > 0:
 		view.Remaining = "it serves " + FormatConns(served)
+	case s.Drain.NoNewFlows && !isLeaving && hasDryRun(s):
+		view.Remaining = "it still gets the clients that dial it, since its policy is stay"
 	}
 
 	switch {
@@ -299,6 +301,16 @@ func viewStop(s *status.Status) Stop {
 		view.Why = "no connection needs it"
 	}
 	return view
+}
+
+// hasDryRun reports whether a service has the policy stay, with which even a draining host redirects nothing.
+func hasDryRun(s *status.Status) bool {
+	for _, service := range s.Services {
+		if service.DryRun != nil {
+			return true
+		}
+	}
+	return false
 }
 
 // whyClientsNeed says why the clients that this host redirects would not get on without it, or returns "".

@@ -33,3 +33,10 @@ func TestStop(t *testing.T) {
 		require.Equal(t, tt.wouldBreak, got.WouldBreak, name)
 	}
 }
+
+func TestDrainDoesNotEndWhileClientsStay(t *testing.T) {
+	s := &status.Status{Drain: status.Drain{NoNewFlows: true}, Services: map[string]status.ServiceState{"web": {}}}
+	require.Empty(t, viewStop(s).Remaining)
+	s.Services["web"] = status.ServiceState{DryRun: new(status.DryRun)}
+	require.Contains(t, viewStop(s).Remaining, "its policy is stay")
+}

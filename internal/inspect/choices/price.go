@@ -27,7 +27,8 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	here := &seen[own]
 	switch c.choice.Action {
 	case lb.Redirect:
-		if c.chosenPrice == 0 {
+		hasSpilled := c.chosenPrice > 0 && here.MeanWait > c.chosenPrice.Seconds()/2 // and not left a host that is full
+		if !hasSpilled {
 			return ""
 		}
 		if chosen < 0 {

@@ -35,7 +35,7 @@ func Describe(s *status.Status) Description {
 	p.DryRuns = make(map[string]status.DryRun)
 	for name, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)
-		if service.DryRun != nil && service.Healthy && s.Weight(name) > 0 {
+		if service.DryRun != nil && s.Weight(name) > 0 {
 			p.DryRuns[name] = *service.DryRun
 		}
 	}

@@ -184,7 +184,6 @@ func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
 		return
 	}
 	theirs, running := h.examineChannel(ctx, f, id)
-	h.examineLoss(f, id, &theirs)
 	text := ""
 	if silent {
 		text = fmt.Sprintf("%s receives no reports from %s: %s", h.ID, id, h.hintForNoReports(id, &theirs))
@@ -192,6 +191,7 @@ func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
 		h.examinePaths(f, id, &theirs)
 	}
 	if running {
+		h.examineLoss(f, id, &theirs)
 		f.add("reports", id, "bad", text)
 	}
 }

@@ -83,7 +83,7 @@ func findBestRedirect(hosts []dryRunHost) (from, to dryRunHost, found bool) {
 			byChance := 3 * math.Hypot(entry.Waits.StandardError(), peer.Waits.StandardError())
 			gain := here - there
 			isClear := here > clearFactor*there && gain > max(byChance, minGain.Seconds())
-			if isClear && gain > best {
+			if isClear && !peer.Unhealthy && gain > best {
 				best = gain
 				from, to = entry, peer
 			}

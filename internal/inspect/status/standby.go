@@ -84,7 +84,7 @@ func (s *Status) findObstacleAt(a netip.Addr, heir *reports.Member, sameLink fun
 	case s.Settings.ForwardingMode == dpr.TunnelAndBack:
 		return Obstacle{"with path: tunnel-and-back, no probe shows that a peer may send from it", "remove path, " + cureByMove}
 	case paths[working].Mode == dpr.TunnelAndBack:
-		return Obstacle{"the network lets no host send from another's address", cureByMove}
+		return Obstacle{"the network lets no host send from another's address", cureByMove + "; forwarded connections break even with move"}
 	case paths[working].Mode == dpr.Tunnel && hasTriedL2:
 		return Obstacle{"the network does not deliver packets by their MAC address", cureByMove}
 	}

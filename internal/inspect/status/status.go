@@ -152,6 +152,8 @@ type DryRun struct {
 	// HasWaits is false for a UDP service without node.Service.Load.
 	HasWaits bool        `json:"has_waits"`
 	Waits    price.Waits `json:"waits"`
+	// Unhealthy says that the server fails its check. It may do so from overload, but can relieve no peer.
+	Unhealthy bool `json:"unhealthy"`
 	// Prices has what a redirect would cost, by peer.
 	Prices map[string]time.Duration `json:"prices"`
 }
