@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
@@ -383,7 +384,10 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	members := n.table.Members(now)
 	far := make(map[string]bool)
 	for id, distance := range n.prober.Results().Distances() {
-		far[id] = distance.IsFar
+		// While a peer has yet to prove that it is far, the verdict of an earlier router stands.
+		if distance.IsFar || distance.RoundTrip < price.FarRoundTrip {
+			far[id] = distance.IsFar
+		}
 	}
 	out := n.machine.Step(cluster.Input{
 		Now:        now,

@@ -216,7 +216,8 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
-	n.caller = &peerCaller{table: n.table, call: n.channel.Call, timeout: joinPeriods * n.cfg.Period, log: log}
+	confirmTimeout := max(joinPeriods*n.cfg.Period, probe.MaxRoundTrip*4/3) // a distant host must be able to accept the call
+	n.caller = &peerCaller{table: n.table, call: n.channel.Call, timeout: confirmTimeout, log: log}
 	n.templates = persist.New(n.engine, n.flows.Connections, n.channel.Call, n.cfg.TemplateFile, log)
 	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))

@@ -170,7 +170,8 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 	for _, i := range all {
 		h := &s.Hosts[i]
 		hostPacer, known := p.pacers[h.ID]
-		behind := float64(h.Estimate())*weight < conns*float64(h.Weight)
+		// A distant peer gets only the spillover, and so may never catch up.
+		behind := h.Price == 0 && float64(h.Estimate())*weight < conns*float64(h.Weight)
 		isCold := factors[i] < warmFactor || known && behind
 		if h.IsLocal() || !isCold {
 			continue

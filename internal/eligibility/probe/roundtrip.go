@@ -22,7 +22,7 @@ const (
 
 	// maxSamples is how many of the latest samples count. If all of them are long, the peer is far, however they scatter.
 	maxSamples = 32
-	// With minSamples it is far already, if minAgreeing of them agree with the least.
+	// A steady path needs only minSamples. It is steady if minAgreeing of them agree with the least.
 	minSamples  = 12
 	minAgreeing = 4
 	// Probes that are sent within sampleSpacing meet the same lateness, so they give only one sample.

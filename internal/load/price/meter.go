@@ -67,7 +67,9 @@ func (m *Meter) Read(served uint64, now time.Duration) (rate float64, meanWait t
 	rate = max(meanRate, latestRate)
 
 	// The wait of a host without clients fades, so that a host that once was slow is tried again.
-	meanWait = time.Duration(m.waited / max(m.conns, 1) * float64(time.Second))
+	// It does so even while old connections go on waiting there.
+	freshness := min(m.conns, 1)
+	meanWait = time.Duration(freshness * m.waited / max(m.conns, 1) * float64(time.Second))
 
 	fade := math.Exp(-elapsed / memory.Seconds())
 	m.waited *= fade

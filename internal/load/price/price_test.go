@@ -65,4 +65,8 @@ func TestMeterFollowsItsClients(t *testing.T) {
 
 	serve(0, 0, 20*time.Second)
 	require.Less(t, meanWait, 10*ms, "an idle host is tried again")
+
+	ends = append(ends, now+time.Hour)
+	serve(0, 0, 20*time.Second)
+	require.Less(t, meanWait, 10*ms, "and so is one with only an old client")
 }
