@@ -286,6 +286,8 @@ func viewStop(s *status.Status) Stop {
 		view.Remaining = "it serves " + FormatConns(served)
 	case s.Drain.NoNewFlows && !isLeaving && hasDryRun(s):
 		view.Remaining = "it still gets the clients that dial it, since its policy is stay"
+	case s.Drain.NoNewFlows && !isLeaving && s.NoUsablePeer && len(s.Services) > 0:
+		view.Remaining = "it still gets the clients that dial it, since no peer can serve them"
 	}
 
 	switch {

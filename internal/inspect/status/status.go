@@ -32,6 +32,8 @@ type Status struct {
 	State reports.State
 	// Joining says that the router has just started, and may not have heard all its peers yet.
 	Joining bool
+	// NoUsablePeer says that no peer may get new connections of any service from this host.
+	NoUsablePeer bool
 	// Datapath is "bpf" or "userspace"; it is empty for a router in memory.
 	Datapath string
 	// Drain is what this host has stopped doing.
