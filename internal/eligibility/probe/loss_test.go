@@ -37,6 +37,8 @@ func withLink(t *testing.T, seed uint64, test func(*testing.T, *link)) {
 	synctest.Test(t, func(t *testing.T) {
 		l := &link{fixture: newFixture(web), fate: losing(0, time.Millisecond)}
 		rng := rand.New(rand.NewPCG(seed, 0))
+		// Events of one instant run in any order. So each reply gets an instant of its own, and a seed repeats its run.
+		var offset time.Duration
 		l.send = func(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
 			l.mu.Lock()
 			defer l.mu.Unlock()
@@ -44,13 +46,17 @@ func withLink(t *testing.T, seed uint64, test func(*testing.T, *link)) {
 			l.alerted = l.alerted || parsed(t, *p).Seq&alertBit != 0
 			if delay, isLost := l.fate(rng); !isLost {
 				reply := replyTo(t, *p)
-				time.AfterFunc(delay, func() { l.consume(&reply) })
+				offset++
+				time.AfterFunc(delay+offset, func() { l.consume(&reply) })
 			}
 			return nil
 		}
 		l.report(offerOf("web", "192.0.2.2"))
 		go l.Run(t.Context())
 		time.Sleep(10*time.Second + time.Second/3)
+		l.mu.Lock()
+		rng = rand.New(rand.NewPCG(seed, 0)) // the number of probes at a start varies
+		l.mu.Unlock()
 		test(t, l)
 	})
 }
@@ -62,6 +68,12 @@ func (l *link) set(f fate) (sent int) {
 	l.fate = f
 	sent, l.sent = l.sent, 0
 	return sent
+}
+
+func (l *link) hasAlerted() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.alerted
 }
 
 // timeUntil returns how long it takes until the path has a verdict, or two minutes.
@@ -94,7 +106,7 @@ func TestLossIsNoticedAndForgotten(t *testing.T) {
 				})
 			}
 			slices.Sort(times)
-			t.Logf("%d %% at %v: noticed after %v in the median, %v at most", percent, roundTrip, times[10], times[19])
+			t.Logf("%d %% at %v: noticed after %v in the median, %v in four of five runs, %v at most", percent, roundTrip, times[10], times[15], times[19])
 			require.Less(t, times[15], limit)
 			require.Less(t, times[19], time.Minute)
 		}
@@ -118,7 +130,7 @@ func TestWhatIsNoLossyPath(t *testing.T) {
 		withLink(t, 1, func(t *testing.T, l *link) {
 			l.set(f)
 			require.Equal(t, 2*time.Minute, l.timeUntil(true), name)
-			require.True(t, l.alerted, "%s: nothing was measured", name)
+			require.True(t, l.hasAlerted(), "%s: nothing was measured", name)
 		})
 	}
 }
@@ -148,7 +160,7 @@ func TestWhatStartsAMeasurement(t *testing.T) {
 			time.Sleep(10 * time.Second)
 			synctest.Wait()
 			require.Equal(t, tt.measures, l.set(sound) > ofRounds+5, name)
-			require.Equal(t, tt.alerts, l.alerted, name)
+			require.Equal(t, tt.alerts, l.hasAlerted(), name)
 			time.Sleep(10 * time.Second)
 			require.Equal(t, ofRounds, l.set(sound), name)
 			require.NotContains(t, l.logged.String(), "path-", name)
