@@ -227,7 +227,8 @@ keys:
 
 # A name server for the cluster's name. It answers with the addresses of the hosts that are
 # up, in random order, so that clients spread over them. Delegate the name to some of the
-# hosts that have this section. (restart)
+# hosts that have this section, as docs/RENTED.md shows. This section is experimental, and
+# may change in any release. (restart)
 #dns:
 #  name: www.example.org         # example; required
 #  listen: 192.0.2.11:53         # not the port of a service; default: port 53 of addr

@@ -34,7 +34,7 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 	w.closeFlows(flows)
 }
 
-// mayReset lists the exceptions that docs/FAULTS.md has under "Limits".
+// mayReset lists the exceptions that docs/FAULTS.md has under "Limits" and "Rare coincidences".
 func (w *world) mayReset(entry, server *host) bool {
 	r := entry.router
 	// It could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
