@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
-	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
@@ -382,13 +381,6 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	now := time.Now()
 	current := n.view.Load()
 	members := n.table.Members(now)
-	far := make(map[string]bool)
-	for id, distance := range n.prober.Results().Distances() {
-		// While a peer has yet to prove that it is far, the verdict of an earlier router stands.
-		if distance.IsFar || distance.RoundTrip < price.FarRoundTrip {
-			far[id] = distance.IsFar
-		}
-	}
 	out := n.machine.Step(cluster.Input{
 		Now:        now,
 		Members:    members,
@@ -400,7 +392,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 		NoTakeover: n.noTakeover,
 		Wanted:     n.listWanted(members),
 		Awaited:    n.listAwaited(current),
-		Far:        far,
+		Far:        n.findFarPeers(members),
 	})
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)

@@ -33,6 +33,19 @@ func findResponseBytes(service string, members []reports.Member) (longest uint32
 	return longest
 }
 
+// findFarPeers says by ID whether a member is far. It leaves out those whose distance is unknown.
+func (n *router) findFarPeers(members []reports.Member) map[string]bool {
+	probed := n.prober.Results()
+	far := make(map[string]bool)
+	for i := range members {
+		id := members[i].ID
+		if distance, isKnown := probed.DistanceTo(id); isKnown {
+			far[id] = distance.IsFar
+		}
+	}
+	return far
+}
+
 // isDryRun reports whether the service is only measured, and never redirected.
 func (s *Service) isDryRun() bool {
 	_, stays := s.Policy.(policies.Stay)

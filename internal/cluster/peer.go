@@ -53,8 +53,10 @@ type Peer struct {
 	SyncFailed bool
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
+	// Far says that it is at another site, by the last Input that has named it, here or in an earlier router.
+	Far bool
 
-	pinned, far                 bool
+	pinned                      bool
 	lastSeen, diedAt, retiredAt time.Time
 	lateAfter                   time.Duration
 }
@@ -255,8 +257,8 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		HasStandby: hasStandby,
 		SyncFailed: p.sync.failed,
 		Takeover:   p.takeover.Takeover,
+		Far:        p.far,
 		pinned:     p.pinned,
-		far:        p.far,
 		lastSeen:   p.lastSeen,
 		diedAt:     died,
 		retiredAt:  p.retiredAt,

@@ -110,7 +110,7 @@ func (p *Peer) record(now time.Time) Record {
 		SinceSeen:   now.Sub(p.lastSeen),
 		HasStandby:  p.HasStandby,
 		TakenOver:   p.Takeover.Addrs,
-		Far:         p.far,
+		Far:         p.Far,
 	}
 	if !p.diedAt.IsZero() {
 		r.DeclaredDead = true

@@ -64,6 +64,7 @@ type probeTarget struct {
 	from      netip.Addr   // the probes' source, an address of this host
 	tag       uint32       // the acknowledgment number of probes in the mode TunnelAndBack, which names this host
 	shared    bool         // the peer has the frontend, too
+	wasFar    bool         // earlier probes have found the peer far, perhaps those of an earlier router
 	silent    bool         // the peer is silent, so lost probes are expected
 	unused    bool         // the peer has had no flows of this host lately
 	completed uint32       // counts the handshakes of clients on the path
@@ -231,7 +232,7 @@ func (p *pathTable) addPath(to probeTarget) {
 		mtu:         dpr.MaxPacket,
 		why:         whyProbing,
 		probeCount:  rand.Uint32(),
-		distance:    p.filterOf(to.key.peer),
+		distance:    p.filterOf(&to),
 	}
 	if x.shared {
 		x.onlyMode = dpr.TunnelAndBack // no other reply would reach this host

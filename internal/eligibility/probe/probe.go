@@ -245,14 +245,15 @@ func (p *Prober) listTargets() (list []probeTarget) {
 		peer := &seen.peers[i]
 		isWired := w.ids[peer.ID] != 0
 		if peer.Reporting && isWired {
-			list = append(list, p.listTargetsAt(peer.Member, w, seen.inUse[peer.ID])...)
+			list = append(list, p.listTargetsAt(peer, w, seen.inUse[peer.ID])...)
 		}
 	}
 	return list
 }
 
 // listTargetsAt returns the paths to one peer. Services with the same address share a path.
-func (p *Prober) listTargetsAt(m *reports.Member, w *wired, isInUse bool) (list []probeTarget) {
+func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list []probeTarget) {
+	m := peer.Member
 	node := w.own.Node.Addr()
 	for _, path := range listPaths(w.own, m) {
 		if path.Why != "" {
@@ -268,6 +269,7 @@ func (p *Prober) listTargetsAt(m *reports.Member, w *wired, isInUse bool) (list 
 				from:   probeSource(node, frontend),
 				tag:    probeTag(w.key, node, m.Node.Addr()),
 				shared: frontends.PeerHas(m, frontend),
+				wasFar: peer.Far,
 				silent: m.State == reports.Stale || m.State == reports.Down,
 				unused: !isInUse,
 				missed: m.Missed,

@@ -13,6 +13,8 @@ import (
 // of many samples counts. And it scatters, while a distance gives the same time again and again.
 //
 // So a peer is near until it has proved to be far, and one quick reply makes it near again.
+// The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So it is needed only
+// once: the cluster's state machine remembers the verdict while the peer is away, and saves it for the next router.
 
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
@@ -119,13 +121,13 @@ func (p *pathTable) timeReply(x *probedPath, port uint16, now time.Time) {
 }
 
 // filterOf returns the filter that the paths to a peer share, or a new one if there is no path yet.
-func (p *pathTable) filterOf(peer string) *distanceFilter {
+func (p *pathTable) filterOf(to *probeTarget) *distanceFilter {
 	for key, x := range p.paths {
-		if key.peer == peer {
+		if key.peer == to.key.peer {
 			return x.distance
 		}
 	}
-	return new(distanceFilter)
+	return &distanceFilter{Distance: Distance{IsFar: to.wasFar}}
 }
 
 // needsTiming reports whether a path gets further probes between its rounds, which only measure the round trip. Until
@@ -138,11 +140,18 @@ func (x *probedPath) needsTiming() bool {
 // Distances returns the distance of each peer that has replied to a probe, by its ID. Do not change the map.
 func (r *Results) Distances() map[string]Distance { return r.distances }
 
-// Allowance returns the round-trip time that a deadline must allow for a peer. A peer that has yet to reply may be as far
-// as any. But if probing is off, all peers are taken to be near.
+// DistanceTo returns the distance of a peer, which is known once the peer has replied to a probe. If probing is off,
+// all peers are taken to be near.
+func (r *Results) DistanceTo(peer string) (d Distance, isKnown bool) {
+	d, hasReplied := r.distances[peer]
+	return d, hasReplied || r.assumed != dpr.NoPath
+}
+
+// Allowance returns the round-trip time that a deadline must allow for a peer. A peer whose distance is unknown may be as
+// far as any.
 func (r *Results) Allowance(peer string) time.Duration {
-	d, isKnown := r.distances[peer]
-	if !isKnown && r.assumed == dpr.NoPath {
+	d, isKnown := r.DistanceTo(peer)
+	if !isKnown {
 		return MaxRoundTrip
 	}
 	return d.RoundTrip

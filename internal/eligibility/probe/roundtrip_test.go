@@ -14,16 +14,15 @@ import (
 
 const ms = time.Millisecond
 
-// probeWithDelay probes a peer behind a source filter for three minutes. delay gives the round trip of the probes that
+// probeWithDelay probes the peer b behind a source filter for three minutes. delay gives the round trip of the probes that
 // are sent at some time. It returns the times at which the peer became far or near, and the last results.
-func probeWithDelay(t *testing.T, delay func(at time.Duration) time.Duration) (changes []time.Duration, _ *Results) {
+func probeWithDelay(t *testing.T, p *pathTable, delay func(at time.Duration) time.Duration) (changes []time.Duration, _ *Results) {
 	type reply struct {
 		header.Packet
 		due time.Duration
 	}
 	var replies []reply
 	var nextRound time.Duration
-	p := newTestTable("b")
 	began := time.Now()
 	mustWork := func(x *probedPath) { require.Empty(t, x.why) }
 	for at := time.Duration(0); at < 3*time.Minute; {
@@ -87,7 +86,7 @@ func TestDistances(t *testing.T) {
 		{"a longer route", during(0, 20*s, lan, between(30*ms, 31*ms)), []time.Duration{60 * s}, 30 * ms},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			changes, results := probeWithDelay(t, tt.delay)
+			changes, results := probeWithDelay(t, newTestTable("b"), tt.delay)
 			require.Len(t, changes, len(tt.changesBy))
 			for i := range changes {
 				require.LessOrEqual(t, changes[i], tt.changesBy[i])
@@ -95,5 +94,27 @@ func TestDistances(t *testing.T) {
 			require.InDelta(t, tt.roundTrip, results.Allowance("b"), float64(ms+tt.roundTrip/8))
 			require.Equal(t, MaxRoundTrip, results.Allowance("one that has never replied"))
 		})
+	}
+}
+
+func TestPeerThatWasFarNeedsNoNewProof(t *testing.T) {
+	for roundTrip, want := range map[time.Duration][]time.Duration{
+		30 * ms: {30 * ms}, // far from its first reply on
+		1 * ms:  nil,       // it has moved
+	} {
+		targets := targetsFor(false, "b")
+		targets[0].wasFar = true
+		p := newPathTable(dpr.NoPath)
+		p.setTargets(targets)
+		changes, _ := probeWithDelay(t, p, func(time.Duration) time.Duration { return roundTrip })
+		require.Equal(t, want, changes)
+	}
+}
+
+func TestPeersAreNearWithoutProbes(t *testing.T) {
+	for _, noProbes := range []bool{false, true} {
+		d, isKnown := New(Config{Offloads: true, NoProbes: noProbes}).Results().DistanceTo("b")
+		require.Equal(t, noProbes, isKnown, "only a known distance replaces the verdict of an earlier router")
+		require.False(t, d.IsFar)
 	}
 }
