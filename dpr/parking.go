@@ -12,6 +12,10 @@ import (
 // peer that drains or is unhealthy must get no new connections. So a SYN for such a peer is parked: it waits until the
 // peer has confirmed the end, or for parkTime.
 
+// queryRoundTrips is how many round trips a query takes at worst, when the connection to the peer must be made first.
+// They are added to parkTime.
+const queryRoundTrips = 5
+
 // parkSYN holds a SYN if its peer must get no new connections, and queries the peer whether the last connection on its
 // ports is over. s may be nil.
 func (r *rescuer) parkSYN(p *Packet, j *job, b *binding, s *handshake) (isConsumed bool) {
@@ -34,6 +38,7 @@ func (r *rescuer) parkSYN(p *Packet, j *job, b *binding, s *handshake) (isConsum
 	defer r.engine.handshakes.release(s)
 	s.addTry(b.Peer, 0)
 	s.enter(stageParked, r.now)
+	s.startTimer(s.due + queryRoundTrips*to.roundTrip)
 
 	r.engine.enqueueQuery(to, r.now, FlowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
 	cadence.Signal(r.engine.queries.urgent)

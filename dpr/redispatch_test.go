@@ -523,6 +523,26 @@ func TestDistantPeerGetsItsRoundTripToReply(t *testing.T) {
 	})
 }
 
+func TestReusedPortWaitsForADistantPeer(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2", RoundTrip: 300 * time.Millisecond}, {Name: "h3"}}))
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		h.send(ack, 1001, 1)
+		h.send(finAck, 1001, 1)
+		h.setFlags(map[string]lb.Flags{"h2": lb.Draining})
+		h.choose("h3")
+		h.send(syn, 5000, 0)
+		require.Empty(t, h.after(time.Second))
+		require.Equal(t, dpr.ToEngine, h.send(syn, 5000, 0).Verdict)
+		require.Empty(t, h.after(600*time.Millisecond))
+
+		h.SetSocketState(&h.TakeQueries(nil)[0], flowstate.SocketGone, h.now)
+		sent := h.after(0)
+		require.Len(t, sent, 1)
+		h.requireForward(sent[0], "h3")
+	})
+}
+
 func TestRedispatchHeedsPrices(t *testing.T) {
 	const ms = time.Millisecond
 	for want, waitAtH2 := range map[string]time.Duration{"h2": 100 * ms, "h3": 900 * ms} {

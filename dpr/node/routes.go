@@ -19,6 +19,7 @@ type route struct {
 	noRelay    bool          // see dpr.Peer
 	roundTrip  time.Duration // in whole milliseconds, so that the routes of a LAN do not change with it
 	isFar      bool
+	allowance  time.Duration // the round-trip time that deadlines allow, in whole milliseconds
 }
 
 // priced returns what the route's price depends on.
@@ -54,6 +55,7 @@ func (w *wiring) measureRoutes() map[string]route {
 			noRelay:    noRelay,
 			roundTrip:  distance.RoundTrip.Truncate(time.Millisecond),
 			isFar:      distance.IsFar,
+			allowance:  distance.Allowance().Truncate(time.Millisecond),
 		}
 	}
 	return routes
@@ -82,7 +84,7 @@ func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 		r := w.routes[id]
 		p := dpr.Peer{
 			Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: w.own.Counterparts(&m),
-			MTU: r.mtu, Mode: r.mode, NoRelay: r.noRelay, RoundTrip: r.roundTrip,
+			MTU: r.mtu, Mode: r.mode, NoRelay: r.noRelay, RoundTrip: r.allowance,
 		}
 		if w.dead[id] {
 			p.Dead = true

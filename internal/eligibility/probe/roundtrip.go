@@ -31,6 +31,8 @@ const (
 	sampleSpacing = fastProbeInterval / 2
 	// resolution is the least difference between two round-trip times that matters.
 	resolution = 200 * time.Microsecond
+	// deadlineSlack is a round-trip time for which every deadline has room without any allowance.
+	deadlineSlack = 50 * time.Millisecond
 )
 
 // A Distance says how far a peer is.
@@ -39,7 +41,13 @@ type Distance struct {
 	RoundTrip time.Duration
 	// IsFar says that the peer has proved to be so far that redirects have a price.
 	IsFar bool
+
+	recent time.Duration // what the last probes have taken, rounded down to a multiple of deadlineSlack
 }
+
+// Allowance returns the round-trip time that a deadline must allow. If the route becomes longer, RoundTrip follows only
+// after many probes. A deadline cannot wait for that, and one that is too long does little harm.
+func (d Distance) Allowance() time.Duration { return max(d.RoundTrip, d.recent) }
 
 // A distanceFilter finds the Distance of one peer, from the probes of all its paths.
 type distanceFilter struct {
@@ -67,12 +75,19 @@ func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 	}
 
 	least := slices.Min(f.samples)
-	isFar := f.judge(least)
-	if !isFirst && isFar == f.IsFar && agree(least, f.RoundTrip) {
+	found := Distance{RoundTrip: least, IsFar: f.judge(least), recent: f.findRecent()}
+	isAboutTheSame := found.IsFar == f.IsFar && agree(least, f.RoundTrip) && agree(found.Allowance(), f.Allowance())
+	if !isFirst && isAboutTheSame {
 		return false // each change makes the node set up its peers again
 	}
-	f.Distance = Distance{RoundTrip: least, IsFar: isFar}
+	f.Distance = found
 	return true
+}
+
+// findRecent returns Distance.recent. It goes by two samples, so that a single late reply changes nothing.
+func (f *distanceFilter) findRecent() time.Duration {
+	lastTwo := f.samples[max(len(f.samples)-2, 0):]
+	return min(slices.Min(lastTwo), MaxRoundTrip).Truncate(deadlineSlack)
 }
 
 // judge reports whether the peer is far, given its least sample.
@@ -154,13 +169,13 @@ func (r *Results) Allowance(peer string) time.Duration {
 	if !isKnown {
 		return MaxRoundTrip
 	}
-	return d.RoundTrip
+	return d.Allowance()
 }
 
-// LongestRoundTrip returns the round-trip time of the farthest peer that has replied, or 0.
+// LongestRoundTrip returns the Allowance of the farthest peer that has replied, or 0.
 func (r *Results) LongestRoundTrip() (longest time.Duration) {
 	for _, d := range r.distances {
-		longest = max(longest, d.RoundTrip)
+		longest = max(longest, d.Allowance())
 	}
 	return longest
 }

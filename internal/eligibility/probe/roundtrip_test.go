@@ -71,7 +71,7 @@ func TestDistances(t *testing.T) {
 		name      string
 		delay     delay
 		changesBy []time.Duration // it becomes far and near in turn, by these times
-		roundTrip time.Duration
+		roundTrip time.Duration   // what deadlines allow in the end
 	}{
 		{"a LAN", lan, nil, 0},
 		{"a slow start", during(0, 3*s, starved, lan), nil, 0},
@@ -84,6 +84,8 @@ func TestDistances(t *testing.T) {
 		{"a path that jitters", between(30*ms, 60*ms), []time.Duration{4 * s}, 31 * ms},
 		{"at the threshold", during(40*s, 90*s, between(45*ms/10, 5*ms), between(5*ms, 55*ms/10)), []time.Duration{2 * s}, 5 * ms},
 		{"a longer route", during(0, 20*s, lan, between(30*ms, 31*ms)), []time.Duration{60 * s}, 30 * ms},
+		{"a much longer route, just now", during(0, 176*s, between(30*ms, 31*ms), between(270*ms, 271*ms)), []time.Duration{2 * s}, 250 * ms},
+		{"one late reply, just now", during(179*s, 180*s, between(200*ms, 201*ms), lan), nil, 0},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			changes, results := probeWithDelay(t, newTestTable("b"), tt.delay)
