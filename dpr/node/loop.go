@@ -299,7 +299,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
 	l.table.Tick(now)
 	l.refreshOwnReport()
-	l.measureWaits()
+	l.measureWaits(now)
 	l.moveUnreplied(now)
 	l.outdatePaths()
 }

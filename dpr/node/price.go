@@ -71,9 +71,9 @@ func (n *router) describeDryRun(s *Service, members []reports.Member) *status.Dr
 }
 
 // measureWaits puts the rate and the mean wait of each service into this host's report.
-func (n *router) measureWaits() {
-	for _, s := range n.current.Load().Services {
-		rate, meanWait := n.notifier.ReadMeter(s.Name, s.isDryRun())
-		n.table.SetWait(s.Name, rate, meanWait)
+func (l *loop) measureWaits(now time.Time) {
+	for _, s := range l.current.Load().Services {
+		rate, meanWait := l.notifier.ReadMeter(s.Name, s.isDryRun())
+		l.table.SetWait(s.Name, rate, meanWait, now, l.checkInterval())
 	}
 }

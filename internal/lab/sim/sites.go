@@ -57,11 +57,12 @@ func (s *simulation) setPrices(c *balancer) {
 
 // measureWaits puts each host's rate and mean wait into its table, and schedules the next time.
 func (s *simulation) measureWaits() {
-	s.events.push(event{s.now + reports.DefaultPeriod*stretch, measure, 0})
+	const interval = reports.DefaultPeriod * stretch
+	s.events.push(event{s.now + interval, measure, 0})
 	for i := range s.hosts {
 		h := &s.hosts[i]
 		rate, meanWait := h.meter.Read(h.begun, s.now/stretch)
-		h.table.SetWait(serviceName, rate/float64(stretch), meanWait*stretch)
+		h.table.SetWait(serviceName, rate/float64(stretch), meanWait*stretch, clock(s.now), interval)
 		s.balancers[i].state.dirty = true
 	}
 }

@@ -41,7 +41,7 @@ type localService struct {
 	bridged   bool
 	connStats ConnStats
 	rate      float64
-	meanWaits [3]time.Duration // of the last calls of SetWait, the latest first
+	meanWaits waitHistory
 	frontends []netip.Addr
 	upSince   time.Time // when it began to accept connections; zero if it does not
 }
@@ -76,16 +76,55 @@ func (s *localService) uptime(now time.Time) time.Duration {
 	return max(age(s.upSince, now), 1)
 }
 
-// lastingWait returns the mean wait that policies compare with those of peers. Theirs are up to a second older, since
-// they are measured and then reported. When clients come to all hosts at once, each would take itself for the slowest.
-// So a rise counts here only when it has lasted that long.
-func (s *localService) lastingWait() time.Duration { return slices.Min(s.meanWaits[:]) }
+// A waitHistory has the mean waits of a service at this host, the oldest first. It goes as far back as those of peers
+// may be old.
+type waitHistory []measuredWait
+
+type measuredWait struct {
+	meanWait time.Duration
+	at       time.Time
+}
+
+// add appends a mean wait, and forgets those that are older than span.
+func (h *waitHistory) add(meanWait time.Duration, now time.Time, span time.Duration) {
+	recent := slices.DeleteFunc(*h, func(w measuredWait) bool { return now.Sub(w.at) > span })
+	*h = append(recent, measuredWait{meanWait: meanWait, at: now})
+}
+
+// latest returns the mean wait that is reported.
+func (h waitHistory) latest() time.Duration {
+	if len(h) == 0 {
+		return 0
+	}
+	return h[len(h)-1].meanWait
+}
+
+// lasting returns the mean wait that policies compare with those of peers. Theirs are older, since they are measured and
+// then reported. When clients come to all hosts at once, each would take itself for the slowest. So a rise counts here
+// only when it has lasted that long.
+func (h waitHistory) lasting() time.Duration {
+	least := h.latest()
+	for _, w := range h {
+		least = min(least, w.meanWait)
+	}
+	return least
+}
 
 func (l *localHost) report(now time.Time) Report {
 	r := Report{
-		Cluster: l.cluster, ID: l.id, Incarnation: l.incarnation, Seq: l.seq, Weight: l.weight, State: l.state,
-		Node: l.node, Frontends: l.frontends, Resources: l.resources, Takeovers: l.takeovers, HoldingsVersion: l.holdings.Version,
-		Handovers: l.handovers, NoTakeover: l.noTakeover,
+		Cluster:         l.cluster,
+		ID:              l.id,
+		Incarnation:     l.incarnation,
+		Seq:             l.seq,
+		Weight:          l.weight,
+		State:           l.state,
+		Node:            l.node,
+		Frontends:       l.frontends,
+		Resources:       l.resources,
+		Takeovers:       l.takeovers,
+		HoldingsVersion: l.holdings.Version,
+		Handovers:       l.handovers,
+		NoTakeover:      l.noTakeover,
 	}
 	for _, s := range l.services {
 		r.Services = append(r.Services, s.report(now))
@@ -99,8 +138,18 @@ func (l *localHost) report(now time.Time) Report {
 
 func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
-		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow, Unchecked: s.unchecked,
-		Full: s.full, Bridged: s.bridged, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
-		Rate: s.rate, MeanWait: s.meanWaits[0],
+		ID:        s.id,
+		Conns:     uint32(max(s.conns.Load(), 0)),
+		Weight:    s.weight,
+		Healthy:   s.healthy,
+		Slow:      s.slow,
+		Unchecked: s.unchecked,
+		Full:      s.full,
+		Bridged:   s.bridged,
+		Frontends: s.frontends,
+		Uptime:    s.uptime(now),
+		ConnStats: s.connStats,
+		Rate:      s.rate,
+		MeanWait:  s.meanWaits.latest(),
 	}
 }

@@ -214,15 +214,15 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 	s.connStats = c
 }
 
-// SetWait sets the Rate and the MeanWait of a service. Peers learn of them with the next routine report. Call it
-// about twice a second.
-func (t *Table) SetWait(service string, rate float64, meanWait time.Duration) {
+// SetWait sets the Rate and the MeanWait of a service. Peers learn of them with the next routine report. interval
+// is the time between two calls, at this host and at its peers.
+func (t *Table) SetWait(service string, rate float64, meanWait time.Duration, now time.Time, interval time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if s := t.self.service(HashService(service)); s != nil {
 		s.rate = rate
-		copy(s.meanWaits[1:], s.meanWaits[:])
-		s.meanWaits[0] = meanWait
+		oldestOfPeers := interval + t.cfg.Period + t.delay
+		s.meanWaits.add(meanWait, now, oldestOfPeers+interval/2) // calls are not quite regular
 	}
 }
 

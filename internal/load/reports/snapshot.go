@@ -246,7 +246,7 @@ func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
 		NamedResources: l.named,
 		Live:           s.conns,
 		Rate:           reported.Rate,
-		MeanWait:       s.lastingWait(),
+		MeanWait:       s.meanWaits.lasting(),
 		Uptime:         reported.Uptime,
 		Objects:        l.holdings.Objects[id],
 		Flags:          lb.Local | livenessCounts{}.flags(l.state, l.state),

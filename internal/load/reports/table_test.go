@@ -57,6 +57,31 @@ func newTableFor(t *testing.T, cfg TableConfig, s Self) *Table {
 	return b
 }
 
+func TestOwnWaitRisesNoSoonerThanThoseOfPeers(t *testing.T) {
+	const ms = time.Millisecond
+	for name, tt := range map[string]struct{ period, delay, interval, want time.Duration }{
+		"by default":     {500 * ms, 0, 500 * ms, 1000 * ms},
+		"a long period":  {3000 * ms, 0, 500 * ms, 3500 * ms},
+		"a short period": {100 * ms, 0, 100 * ms, 200 * ms},
+		"gossip":         {500 * ms, 1000 * ms, 500 * ms, 2000 * ms},
+	} {
+		b := newTableFor(t, TableConfig{Period: tt.period}, Self{ID: "a", Incarnation: 1, Node: node(1), Services: []LocalService{{Name: "www"}}})
+		b.SetDelay(tt.delay)
+		measure := func(wait, now time.Duration) time.Duration {
+			b.SetWait("www", 10, wait, at(now), tt.interval)
+			return b.Snapshot("www", at(now)).Hosts[0].MeanWait
+		}
+		for now := -time.Minute; now < 0; now += tt.interval {
+			measure(10*ms, now)
+		}
+		for now := time.Duration(0); now < tt.want; now += tt.interval {
+			require.Equal(t, 10*ms, measure(900*ms, now), name)
+		}
+		require.Equal(t, 900*ms, measure(900*ms, tt.want), name)
+		require.Equal(t, 10*ms, measure(10*ms, tt.want+tt.interval), "%s: it falls at once", name)
+	}
+}
+
 func TestSnapshot(t *testing.T) {
 	mine := new(atomic.Int32)
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{
