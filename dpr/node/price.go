@@ -13,24 +13,25 @@ import (
 )
 
 // setPrices sets lb.Host.Price in a service's snapshot.
-func setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
-	responseBytes := findResponseBytes(service, members)
+func (n *router) setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
+	hasDownloads := n.hasDownloads(service, members)
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = routes[h.ID].priced().Price(responseBytes)
+		h.Price = routes[h.ID].priced().Price(hasDownloads)
 	}
 }
 
-// findResponseBytes returns the length of a service's typical response. One host's word is enough, since a host with few
+// hasDownloads reports whether a service's responses are downloads. One host's word is enough, since a host with few
 // clients knows nothing about its responses.
-func findResponseBytes(service string, members []reports.Member) (longest uint32) {
+func (n *router) hasDownloads(service string, members []reports.Member) bool {
+	var longest uint32
 	for i := range members {
 		m := &members[i]
 		if report := frontends.FindService(m, service); report != nil && m.State != reports.Down {
 			longest = max(longest, report.ConnStats.ResponseBytes)
 		}
 	}
-	return longest
+	return n.downloads.Observe(service, longest, time.Now())
 }
 
 // findFarPeers says by ID whether a member is far. It leaves out those whose distance is unknown.
@@ -63,9 +64,9 @@ func (n *router) describeDryRun(s *Service, members []reports.Member) *status.Dr
 		Prices:    make(map[string]time.Duration),
 		Unhealthy: !n.monitor.Health(s.Name).Healthy,
 	}
-	responseBytes := findResponseBytes(s.Name, members)
+	hasDownloads := n.hasDownloads(s.Name, members)
 	for peer, r := range n.view.Load().routes {
-		run.Prices[peer] = r.priced().Price(responseBytes)
+		run.Prices[peer] = r.priced().Price(hasDownloads)
 	}
 	return run
 }

@@ -51,7 +51,7 @@ func (s *simulation) setPrices(c *balancer) {
 		h := &c.snapshot.Hosts[i]
 		roundTrip := 2 * s.oneWay(c.ownHost, hostIndex(h.ID)) / stretch
 		path := price.Path{RoundTrip: roundTrip, IsFar: roundTrip >= price.FarRoundTrip, RepliesReturn: true}
-		h.Price = path.Price(0) * stretch
+		h.Price = path.Price(false) * stretch
 	}
 }
 
