@@ -248,6 +248,24 @@ func TestSlowStartForgets(t *testing.T) {
 	require.Empty(t, p.pacers, "once warm, always")
 }
 
+// A distant peer gets only the spillover, so it may never catch up with the others.
+func TestSlowStartOfADistantPeerEnds(t *testing.T) {
+	p := &SlowStart{Policy: LeastConnections{}}
+	countSpilled := func(uptime time.Duration) (spilled int) {
+		s := threeSites()
+		s.Hosts[nearer].Uptime = uptime
+		picker := p.Build(s)
+		for conn := range uint64(100) {
+			if picker.Pick(lb.Flow{Conn: scramble(conn)}, 0).Host == nearer {
+				spilled++
+			}
+		}
+		return spilled
+	}
+	require.Less(t, countSpilled(time.Second), 50)
+	require.Equal(t, 100, countSpilled(time.Hour))
+}
+
 func TestSlowStartNeedsAWarmHost(t *testing.T) {
 	p, s := &SlowStart{Policy: new(RoundRobin)}, snapshotOf(-1, 0, 9)
 	s.Hosts[0].Uptime = 1
