@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -163,5 +164,28 @@ func TestDistantEntryHostReboots(t *testing.T) {
 		a.boot()
 		a.startRouter()
 		<-time.After(10 * time.Second)
+	})
+}
+
+// A new host has a few periods to confirm its report. These may be shorter than one round trip.
+func TestDistantHostsJoinWithAShortPeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestbed(t, 2)
+		c.configure = func(_ *machine, cfg *node.Config) { cfg.Period = 100 * time.Millisecond }
+		var known []int
+		c.run(func() {
+			for _, m := range c.machines {
+				m.stopRouter()
+			}
+			must(c.machines[1].endpoint.Load().SetLink(dprtest.Link{Delay: 150 * time.Millisecond}))
+			for _, m := range c.machines {
+				m.startRouter()
+			}
+			time.Sleep(10 * time.Second)
+			for _, m := range c.machines {
+				known = append(known, len(m.node.Status().Members))
+			}
+		})
+		require.Equal(t, []int{2, 2}, known, c.log.text.String())
 	})
 }

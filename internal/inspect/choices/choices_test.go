@@ -244,3 +244,16 @@ func TestPricesAreExplained(t *testing.T) {
 		require.Contains(t, c.Explain("h01").Text, tt.want)
 	}
 }
+
+func TestPriceIsNotTheReasonToLeaveAFullHost(t *testing.T) {
+	s := snapshotOf(30, 1)
+	s.Hosts[0].Load.Memory = 1
+	s.Hosts[0].MeanWait = 110 * time.Millisecond
+	s.Hosts[1].MeanWait = 100 * time.Millisecond
+	s.Hosts[1].Price = 90 * time.Millisecond
+	made := new(Log)
+	choice := recordingInto(made, policies.ResourceLoad{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
+	require.Equal(t, lb.Redirect, choice.Action)
+	c := made.Index().byHash[1]
+	require.NotContains(t, c.Explain("h01").Text, "detour")
+}

@@ -27,9 +27,13 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	here := &seen[own]
 	switch c.choice.Action {
 	case lb.Redirect:
-		hasSpilled := c.chosenPrice > 0 && here.MeanWait > c.chosenPrice.Seconds()/2 // and not left a host that is full
-		if !hasSpilled {
-			return ""
+		waitThere := 0.0
+		if chosen >= 0 {
+			waitThere = seen[chosen].MeanWait
+		}
+		wasSlower := here.MeanWait > waitThere+c.chosenPrice.Seconds()/2
+		if c.chosenPrice == 0 || !wasSlower {
+			return "" // The client has left for another reason, such as that this host was full.
 		}
 		if chosen < 0 {
 			return fmt.Sprintf("the detour was worth its price of %s: clients waited %s at %s",
