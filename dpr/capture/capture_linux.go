@@ -30,7 +30,7 @@ type Device struct {
 	network *network.Host
 	lock    io.Closer       // keeps other routers from starting; nil if the TUN itself does
 	reads   atomic.Uint64   // counts the beginnings and ends of Reads, so it is odd during one
-	ctx     context.Context // of the goroutines
+	ctx     context.Context // ends the Device's goroutines
 	stop    context.CancelCauseFunc
 	running panics.Group
 
@@ -57,9 +57,10 @@ func Open(cfg Config) (*Device, error) {
 	if err := d.open(cfg); err != nil {
 		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
 	}
-	d.running.Go(ctx, func() { d.kernel.Run(ctx, func() {}) }) // the kernel has no flows that it could lose
+	onFlowsLost := func() {} // the kernel has no flows that it could lose
+	d.running.Go(ctx, func() { d.kernel.Run(ctx, onFlowsLost) })
 	d.running.Go(ctx, func() { d.sendHeartbeats(ctx) })
-	d.running.Go(ctx, func() { _ = d.network.Watch(ctx, func() error { return d.change(func() {}) }) }) // it fails only when closed
+	d.running.Go(ctx, func() { d.followNetwork(ctx) })
 	context.AfterFunc(ctx, func() {
 		if panics.Caught(ctx) != nil {
 			cfg.TUN.Close() // ends a Read that waits
@@ -69,6 +70,7 @@ func Open(cfg Config) (*Device, error) {
 }
 
 func (d *Device) open(cfg Config) (err error) {
+	// Only one process can hold an interface of this name, so it serves as the lock among routers.
 	if cfg.Name != datapath.TUNName {
 		lock, err := tun.Open(datapath.TUNName)
 		if errors.Is(err, unix.EBUSY) {
@@ -79,12 +81,19 @@ func (d *Device) open(cfg Config) (err error) {
 		}
 		d.lock = lock
 	}
-	log, frontends := cmp.Or(cfg.Logger, slog.Default()), datapath.Frontends(cfg.Services)
-	d.network, err = network.Open(network.Config{Node: cmp.Or(cfg.Addr, frontends[0]), Frontends: frontends, Interfaces: cfg.Interfaces, Log: log})
+	log := cmp.Or(cfg.Logger, slog.Default())
+	frontends := datapath.Frontends(cfg.Services)
+	d.network, err = network.Open(network.Config{
+		Node:       cmp.Or(cfg.Addr, frontends[0]),
+		Frontends:  frontends,
+		Interfaces: cfg.Interfaces,
+		Log:        log,
+	})
 	if err != nil {
 		return err
 	}
-	if d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, Log: log}); err != nil {
+	d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, Log: log})
+	if err != nil {
 		return err
 	}
 	return d.change(func() { d.services = withDefaults(cfg.Services) })
@@ -125,13 +134,19 @@ func (d *Device) change(edit func()) error {
 	return d.kernel.Apply(steer.StateFor(view, d.services, d.peers))
 }
 
+// followNetwork applies the rules again whenever the host's interfaces change.
+func (d *Device) followNetwork(ctx context.Context) {
+	reapply := func() error { return d.change(func() {}) }
+	_ = d.network.Watch(ctx, reapply) // fails only when the Device is closed
+}
+
 // sendHeartbeats keeps the rules in effect for as long as the reader waits for packets, or comes back for more.
 func (d *Device) sendHeartbeats(ctx context.Context) {
-	for seen := uint64(0); ; {
-		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), cadence.Period)) {
-			return
-		}
-		if reads := d.reads.Load(); reads%2 == 1 || reads != seen {
+	var seen uint64
+	for cadence.Sleep(ctx, cadence.Wait(time.Now(), cadence.Period)) {
+		reads := d.reads.Load()
+		isReading := reads%2 == 1
+		if isReading || reads != seen {
 			seen = reads
 			d.kernel.Heartbeat()
 		}
@@ -141,7 +156,7 @@ func (d *Device) sendHeartbeats(ctx context.Context) {
 // Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the
 // services' addresses come as well, since only the engine can tell whose they are. After a panic in one of the
 // Device's goroutines, Read returns the panic as an error, and the rules fail open. It also fails if the TUN
-// yields something else than IP packets.
+// yields anything other than IP packets.
 func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	d.reads.Add(1)
 	defer d.reads.Add(1)

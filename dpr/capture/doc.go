@@ -9,9 +9,9 @@
 //
 // The rules fail open. If nothing reads the TUN for a second, the kernel serves this host's new clients itself, and
 // local connections go on. While the program only stalls, redirected connections and UDP flows pause, at the entry host
-// as at the serving host. They are reset if the TUN goes with its program, or after 27 s. A persistent TUN does not go,
-// so there only the time counts. What a killed program leaves then changes no packet; the next [Open] replaces it, and
-// "carom remove" removes it.
+// as at the serving host. They are reset after 27 s, or as soon as the TUN disappears with its program, which a
+// persistent TUN does not. From then on, the rules that a killed program has left change no packet. The next [Open]
+// replaces them, and "carom remove" removes them.
 //
 // The rules remember 65,536 UDP sessions of each IP version, and as many flows that have not had three datagrams in quick
 // succession. During a stall, this host's own server may get the datagrams of further flows. A UDP flow that begins

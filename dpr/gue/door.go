@@ -57,10 +57,12 @@ func (u controlUplink) HandleControl(handle func(from dpr.PeerID, data []byte)) 
 // WriteControl sends control messages. Those that cannot be sent are dropped and counted. Any goroutine
 // may call it.
 func (u controlUplink) WriteControl(list []Control) {
-	o, peers := &u.controls, u.peers.Load()
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.buf, o.msgs = o.buf[:0], o.msgs[:0]
+	out := &u.controls
+	peers := u.peers.Load()
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	out.buf = out.buf[:0]
+	out.msgs = out.msgs[:0]
 	for _, c := range list {
 		to := peers.byID[c.Peer]
 		switch {
@@ -69,13 +71,15 @@ func (u controlUplink) WriteControl(list []Control) {
 		case len(c.Data) > maxControl:
 			u.count.dropped[malformed].Add(1)
 		default:
-			start := len(o.buf)
-			o.buf = append(append(o.buf, make([]byte, headerLen)...), c.Data...)
-			putControlHeader(o.buf[start:], c.Deferrable)
-			o.msgs = append(o.msgs, message{b: o.buf[start:], addr: to.addr})
+			start := len(out.buf)
+			out.buf = append(out.buf, make([]byte, headerLen)...)
+			out.buf = append(out.buf, c.Data...)
+			putControlHeader(out.buf[start:], c.Deferrable)
+			out.msgs = append(out.msgs, message{b: out.buf[start:], addr: to.addr})
 		}
 	}
-	u.count.dropped[refusedBySystem].Add(uint64(len(o.msgs) - u.sendControls(o.msgs)))
+	sent := u.sendControls(out.msgs)
+	u.count.dropped[refusedBySystem].Add(uint64(len(out.msgs) - sent))
 }
 
 func (u *Uplink) sendControls(msgs []message) (sent int) {
@@ -99,7 +103,8 @@ func (u controlUplink) PollControl() (complete bool) {
 
 // receiveDeferred passes on a datagram of the side socket, which gets only control messages.
 func (u *Uplink) receiveDeferred(b []byte, addr netip.Addr) {
-	if why := u.receiveControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != notDropped {
+	from := u.peers.Load().byAddr[addr.Unmap()]
+	if why := u.receiveControl(b, from); why != notDropped {
 		u.count.dropped[why].Add(1)
 	}
 }

@@ -50,7 +50,10 @@ func (p *peer) noteSent(now time.Duration) { p.keepaliveAt.Store(int64(now + gro
 // It uses each peer's ID, MTU, Mode and Node. The Node must be in the family of Config.Addr, and its port 0 means
 // that of Config.Addr. No two peers may share an address, since it identifies the sender of a packet.
 func (u *Uplink) SetPeers(list []dpr.Peer) error {
-	next := &peers{make(map[dpr.PeerID]*peer, len(list)), make(map[netip.Addr]*peer, len(list))}
+	next := &peers{
+		byID:   make(map[dpr.PeerID]*peer, len(list)),
+		byAddr: make(map[netip.Addr]*peer, len(list)),
+	}
 	for _, p := range list {
 		to := &peer{id: p.ID, addr: withPort(p.Node, u.port), mtu: p.MTU}
 		if p.Mode == dpr.L2 {
@@ -72,13 +75,14 @@ func (u *Uplink) SetPeers(list []dpr.Peer) error {
 		if old := u.peers.Load().byAddr[addr]; old != nil {
 			to.groUntil.Store(old.groUntil.Load())
 		}
-		next.byID[p.ID], next.byAddr[addr] = to, to
+		next.byID[p.ID] = to
+		next.byAddr[addr] = to
 	}
 	u.peers.Store(next)
 	return nil
 }
 
-// withPort returns the address with a port, and an IPv4 address as such.
+// withPort replaces the port 0 by the default, and unmaps an IPv4-mapped address.
 func withPort(a netip.AddrPort, defaultPort uint16) netip.AddrPort {
 	return netip.AddrPortFrom(a.Addr().Unmap(), cmp.Or(a.Port(), defaultPort))
 }

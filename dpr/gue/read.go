@@ -15,8 +15,9 @@ import (
 // every packet; longer ones are dropped. After Close the error matches os.ErrClosed.
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 	for n == 0 && len(pkts) > 0 {
-		if len(u.unread) == 0 || u.closed.Load() {
-			if u.unread, err = u.socket.receive(); err != nil {
+		if len(u.unread) == 0 || u.closed.Load() { // a closed socket supplies the error
+			u.unread, err = u.socket.receive()
+			if err != nil {
 				return 0, u.wrapError("read", err)
 			}
 		}
@@ -27,16 +28,19 @@ func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 
 // unpack moves packets from the unread messages to pkts, and returns how many elements it filled.
 func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
-	peers, now := u.peers.Load(), time.Since(u.opened)
-	joinable := false // whether pkts[n-1] came as ordinary packets
+	peers := u.peers.Load()
+	now := time.Since(u.opened)
+	joinable := false // whether further segments may be joined to pkts[n-1]
 	for len(u.unread) > 0 {
 		m := &u.unread[0]
-		from, datagram := peers.byAddr[m.addr.Addr().Unmap()], m.first()
+		from := peers.byAddr[m.addr.Addr().Unmap()]
+		datagram := m.first()
 		inner, why := u.decapDatagram(datagram, from, m.tos)
+		mayJoin := inner != nil && joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == modeOf(datagram)
+		joined := mayJoin && segment.Join(&pkts[n-1], inner)
 		switch {
-		case inner == nil:
-		case joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == modeOf(datagram) && segment.Join(&pkts[n-1], inner):
-		case n == len(pkts):
+		case inner == nil || joined: // the datagram needs no element of pkts
+		case n == len(pkts): // the datagram stays unread
 			return n
 		case len(pkts[n].Buf) < dpr.Headroom+len(inner):
 			why = badInner
@@ -79,7 +83,7 @@ func (m *message) first() []byte {
 
 func modeOf(datagram []byte) dpr.ForwardingMode {
 	switch datagram[modeOffset] {
-	case 0:
+	case modeTunnel:
 		return dpr.Tunnel
 	case modeRelayed:
 		return dpr.Relayed
@@ -90,7 +94,7 @@ func modeOf(datagram []byte) dpr.ForwardingMode {
 // decapDatagram returns the packet inside a datagram, which inherits a mark of congestion from the
 // outer header (RFC 6040, section 4.2).
 func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why reason) {
-	const ce = 3 // both bits of ECN
+	const ce = 0b11 // both bits of ECN: "congestion experienced"
 	if from == nil {
 		return nil, unknownPeer
 	}
@@ -102,42 +106,54 @@ func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []by
 		return inner, why
 	}
 	switch tos := tosOf(inner); {
-	case tos&ce == 0:
+	case tos&ce == 0: // the sender does not understand ECN
 		return nil, congested
 	case header.Version(inner) == 6:
 		header.IPv6(inner).SetTOS(tos | ce)
 	default:
-		ip, before := header.IPv4(inner), be.Uint16(inner)
+		ip := header.IPv4(inner)
+		before := be.Uint16(inner) // the header's first word contains the TOS
 		ip.SetTOS(tos | ce)
 		ip.SetChecksum(checksum.Update16(ip.Checksum(), before, be.Uint16(inner)))
 	}
 	return inner, notDropped
 }
 
-// offloadOf returns the offloads that are still pending for a packet. Over a virtual link, such as veth, what the BPF
-// datapath sends passes no network card, and the socket does not report that. It shows in a checksum field that has
-// only the sum of the pseudo-header. If that is the right checksum by chance, completing it changes nothing. udpSize
-// is the segment size that the socket reported.
+// offloadOf returns the offloads that are still pending for a packet. udpSize is the segment size that the socket
+// reported.
+//
+// Over a virtual link, such as veth, the BPF datapath's packets pass no network card that would finish them. The socket
+// does not report this, but the checksum field then has only the sum of the pseudo-header. If that sum is the right
+// checksum by chance, completing it changes nothing.
 func offloadOf(b []byte, udpSize int) dpr.GSO {
 	var h header.Packet
-	if h.Parse(b) != header.OK || h.Fragment || h.Proto != header.ProtoTCP && h.Proto != header.ProtoUDP {
+	if h.Parse(b) != header.OK || h.Fragment {
+		return dpr.GSO{}
+	}
+	if h.Proto != header.ProtoTCP && h.Proto != header.ProtoUDP {
 		return dpr.GSO{}
 	}
 	field, _ := header.ChecksumOffset(h.Proto)
 	src, dst := h.Src[:], h.Dst[:]
-	if h.Version == 4 {
+	if h.Version == 4 { // the addresses are IPv4-mapped
 		src, dst = src[12:], dst[12:]
 	}
-	if be.Uint16(b[int(h.L4)+field:]) != checksum.Fold(checksum.Pseudo(src, dst, h.Proto, uint32(h.Len)-uint32(h.L4))) {
+	pseudoSum := checksum.Fold(checksum.Pseudo(src, dst, h.Proto, uint32(h.Len)-uint32(h.L4)))
+	if be.Uint16(b[int(h.L4)+field:]) != pseudoSum {
 		return dpr.GSO{}
 	}
 	g := dpr.GSO{NeedsCsum: true, CsumStart: h.L4, CsumOffset: uint16(field)}
-	switch hdr := h.Len - h.PayloadLen; {
+	headersLen := h.Len - h.PayloadLen
+	switch {
 	case h.Proto == header.ProtoUDP && 0 < udpSize && udpSize < h.PayloadLen:
-		g.Type, g.HdrLen, g.Size = dpr.GSOUDP, uint16(hdr), uint16(udpSize)
+		g.Type = dpr.GSOUDP
+		g.HdrLen = uint16(headersLen)
+		g.Size = uint16(udpSize)
 	case h.Proto == header.ProtoTCP && h.Len > header.IPv6MinMTU && h.TCPFlags&header.SYN == 0:
-		// The sender's segment size is lost. This one fits nearly every path.
-		g.Type, g.HdrLen, g.Size = dpr.GSOTCP4, uint16(hdr), uint16(header.IPv6MinMTU-hdr)
+		// The sender's segment size is lost. Segments of IPv6's minimum MTU fit nearly every path.
+		g.Size = uint16(header.IPv6MinMTU - headersLen)
+		g.HdrLen = uint16(headersLen)
+		g.Type = dpr.GSOTCP4
 		if h.Version == 6 {
 			g.Type = dpr.GSOTCP6
 		}

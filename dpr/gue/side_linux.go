@@ -30,8 +30,8 @@ var steering = []unix.SockFilter{
 	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: controlFirstByte, Jf: 3},
 	{Code: unix.BPF_LD | unix.BPF_B | unix.BPF_ABS, K: modeOffset},
 	{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: deferrable, Jf: 1},
-	{Code: unix.BPF_RET | unix.BPF_K, K: 1},
-	{Code: unix.BPF_RET | unix.BPF_K, K: 0},
+	{Code: unix.BPF_RET | unix.BPF_K, K: 1}, // both bytes match: the second socket
+	{Code: unix.BPF_RET | unix.BPF_K, K: 0}, // either comparison has failed: the first socket
 }
 
 // openSideSocket returns nil if the system cannot share the port.
@@ -45,7 +45,8 @@ func openSideSocket(conn Conn, gro bool) sideSocket {
 		return nil
 	}
 	var fd int
-	if raw.Control(func(first uintptr) { fd, err = sharePort(int(first), gro) }) != nil || err != nil {
+	controlErr := raw.Control(func(first uintptr) { fd, err = sharePort(int(first), gro) })
+	if controlErr != nil || err != nil {
 		return nil
 	}
 	s := &rawSideSocket{socket: mmsg.NewSocket(fd), in: mmsg.NewBatch(receiveBatch), out: mmsg.NewBatch(sendBatch)}
@@ -66,16 +67,16 @@ func sharePort(first int, gro bool) (fd int, err error) {
 	if _, is4 := addr.(*unix.SockaddrInet4); is4 {
 		family = unix.AF_INET
 	}
-	if fd, err = unix.Socket(family, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0); err != nil {
+	fd, err = unix.Socket(family, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
 		return 0, err
 	}
-	// GRO never joins datagrams without a checksum, so no packet gets to the wrong socket behind a control message.
-	// The kernel may look at either socket's UDP_GRO option, so both must have it. Errors are for the other family's
-	// options.
+	// Control messages go without a checksum, since GRO never joins such datagrams. A packet that was joined to a
+	// control message would get to the wrong socket. Errors are ignored, since some options are for the other family.
 	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_NO_CHECK, 1)
 	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_TX, 1)
 	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_RX, 1)
-	if gro {
+	if gro { // the kernel may look at either socket's option, so both must have it
 		_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_GRO, 1)
 	}
 	program := unix.SockFprog{Len: uint16(len(steering)), Filter: &steering[0]}
@@ -96,17 +97,22 @@ const maxPolled = 512
 
 func (s *rawSideSocket) poll(handle func([]byte, netip.Addr)) (complete bool) {
 	if !s.inMu.TryLock() {
-		return true // another goroutine is at it
+		return true // another goroutine is polling
 	}
 	defer s.inMu.Unlock()
 	total := 0
-	for n := receiveBatch; n == receiveBatch; total += n {
+	for {
 		if total >= maxPolled {
 			return false
 		}
-		n, _ = s.socket.Receive(s.in) // after an error it is 0
+		n, _ := s.socket.Receive(s.in) // after an error n is 0
 		for i := range n {
-			handle(s.bufs[i][:s.in.At(i).Len()], s.in.At(i).Addr())
+			m := s.in.At(i)
+			handle(s.bufs[i][:m.Len()], m.Addr())
+		}
+		total += n
+		if n < receiveBatch {
+			break
 		}
 	}
 	if total < receiveBatch { // the buffer was far from full
@@ -126,7 +132,8 @@ func (s *rawSideSocket) send(msgs []message) (sent int) {
 			s.out.Add(nil, m.b).SetAddr(m.addr)
 		}
 		n, _ := s.socket.Send(s.out)
-		sent, msgs = sent+n, msgs[max(n, 1):] // one that fails must not hold up the others
+		sent += n
+		msgs = msgs[max(n, 1):] // a message that fails is skipped, so that it does not hold up the others
 	}
 	return sent
 }

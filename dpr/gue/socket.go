@@ -22,6 +22,14 @@ func (m *message) datagrams() iter.Seq[[]byte] {
 	return slices.Chunk(m.b, cmp.Or(m.size, len(m.b)))
 }
 
+// countDatagrams returns the number of datagrams in a message that is not empty.
+func (m *message) countDatagrams() int {
+	if m.size == 0 {
+		return 1
+	}
+	return (len(m.b) + m.size - 1) / m.size
+}
+
 // A socket is a Conn that takes batches. One goroutine receives while another one sends.
 type socket interface {
 	// receive waits for messages. They are valid until the next call.

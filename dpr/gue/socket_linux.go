@@ -26,7 +26,7 @@ type batchSocket struct {
 
 	outBatch *mmsg.Batch
 	try      func(fd uintptr) bool // sendNow; a closure would be allocated in each call
-	sent     int
+	sent     int                   // the result of sendNow
 }
 
 func newSocket(conn Conn, gro bool) socket {
@@ -35,10 +35,18 @@ func newSocket(conn Conn, gro bool) socket {
 		return newPlainSocket(conn)
 	}
 	raw, err := udp.SyscallConn()
-	if err != nil || raw.Control(func(fd uintptr) { setOptions(int(fd), gro) }) != nil {
-		return newPlainSocket(conn) // it is closed, as Read will say
+	if err == nil {
+		err = raw.Control(func(fd uintptr) { setOptions(int(fd), gro) })
 	}
-	s := &batchSocket{plainSocket: &plainSocket{conn: conn}, raw: raw, inBatch: mmsg.NewBatch(receiveBatch), outBatch: mmsg.NewBatch(sendBatch)}
+	if err != nil {
+		return newPlainSocket(conn) // conn is closed, as Read will say
+	}
+	s := &batchSocket{
+		plainSocket: &plainSocket{conn: conn},
+		raw:         raw,
+		inBatch:     mmsg.NewBatch(receiveBatch),
+		outBatch:    mmsg.NewBatch(sendBatch),
+	}
 	s.try = s.sendNow
 	s.addBuffer()
 	return s
@@ -77,8 +85,10 @@ func (s *batchSocket) receive() ([]message, error) {
 	for i := range n {
 		m := s.inBatch.At(i)
 		s.in[i] = message{
-			b: s.inBufs[i][:m.Len()], size: m.Control(unix.SOL_UDP, unix.UDP_GRO), addr: netip.AddrPortFrom(m.Addr(), 0),
-			tos: uint8(m.Control(unix.SOL_IP, unix.IP_TOS) | m.Control(unix.SOL_IPV6, unix.IPV6_TCLASS)),
+			b:    s.inBufs[i][:m.Len()],
+			size: m.Control(unix.SOL_UDP, unix.UDP_GRO),
+			addr: netip.AddrPortFrom(m.Addr(), 0),
+			tos:  uint8(m.Control(unix.SOL_IP, unix.IP_TOS) | m.Control(unix.SOL_IPV6, unix.IPV6_TCLASS)),
 		}
 	}
 	if n == len(s.inBufs) && n < receiveBatch {
@@ -109,7 +119,7 @@ func (s *batchSocket) add(msg *message) {
 		binary.NativeEndian.PutUint16(m.AddControl(unix.SOL_UDP, unix.UDP_SEGMENT, 2), uint16(msg.size))
 	}
 	switch {
-	case msg.tos == 0:
+	case msg.tos == 0: // the socket's default
 	case msg.addr.Addr().Is4():
 		binary.NativeEndian.PutUint32(m.AddControl(unix.SOL_IP, unix.IP_TOS, 4), uint32(msg.tos))
 	default:

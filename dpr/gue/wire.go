@@ -23,15 +23,30 @@ const (
 
 	hlenMask = 0x1f // header length beyond the base, in words of 4 bytes
 
-	modeOffset        = 6
+	packetFirstByte  = privateLen / 4         // variant 0, and the header's length
+	controlFirstByte = 0x20 | packetFirstByte // with the flag C
+)
+
+// The offsets of the header's fields after the first byte, in bytes.
+const (
+	protoOffset    = 1
+	flagsOffset    = 2 // 16 bits, all zero
+	hopsOffset     = 4
+	reservedOffset = 5 // zero
+	modeOffset     = 6
+	optionsOffset  = 7
+	cookieOffset   = 8
+)
+
+// The values of the header's fields.
+const (
+	modeTunnel        = 0
 	modeTunnelAndBack = 1
 	modeRelayed       = 2
-	optionsOffset     = 7
 	optionGRO         = 0x01
 
-	controlFirstByte = 0x20 | privateLen/4 // the flag C, and the header's length
-	controlType      = 255                 // for experiments
-	deferrable       = 1                   // at modeOffset
+	controlType = 255 // a control message's Proto; GUE reserves this type for experiments
+	deferrable  = 1   // a control message's Mode, if it may wait
 )
 
 var be = binary.BigEndian
@@ -42,11 +57,12 @@ type keyring []clusterkey.Signer
 // putHeader writes the header for a packet of an IP version to the start of b.
 func (r keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
 	clear(b[:headerLen])
-	b[0], b[1] = privateLen/4, header.ProtoIPIP
+	b[0] = packetFirstByte
+	b[protoOffset] = header.ProtoIPIP
 	if version == 6 {
-		b[1] = header.ProtoIPv6
+		b[protoOffset] = header.ProtoIPv6
 	}
-	be.PutUint64(b[8:], r[0].Cookie(src, dst))
+	be.PutUint64(b[cookieOffset:], r[0].Cookie(src, dst))
 }
 
 // decap returns the packet inside a datagram, as a slice of it, or nil for a keepalive.
@@ -54,29 +70,41 @@ func (r keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why reason)
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
 		return nil, tooShort
-	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isKeepalive(b) || b[2]|b[3]|b[5]|b[optionsOffset]&^optionGRO != 0:
+	case !isPacketHeader(b):
 		return nil, badHeader
 	}
 	if why := r.checkCookie(b, src, dst); why != notDropped {
 		return nil, why
 	}
-	if b[4] > maxHops {
+	if b[hopsOffset] > maxHops {
 		return nil, tooManyHops
 	}
 	if isKeepalive(b) {
 		return nil, notDropped
 	}
 	inner, ok := segment.TrimPadding(b[headerLen:])
-	if !ok || (b[1] == header.ProtoIPv6) != (header.Version(inner) == 6) {
+	saysIPv6 := b[protoOffset] == header.ProtoIPv6
+	if !ok || saysIPv6 != (header.Version(inner) == 6) {
 		return nil, badInner
 	}
 	return inner, notDropped
 }
 
+// isPacketHeader reports whether a datagram has the header of a packet or a keepalive, without unknown fields. The
+// datagram must be at least as long as its first byte says.
+func isPacketHeader(b []byte) bool {
+	if b[0] != packetFirstByte || hasReservedBits(b) || b[optionsOffset]&^optionGRO != 0 {
+		return false
+	}
+	return b[protoOffset] == header.ProtoIPIP || b[protoOffset] == header.ProtoIPv6 || isKeepalive(b)
+}
+
+func hasReservedBits(b []byte) bool { return be.Uint16(b[flagsOffset:]) != 0 || b[reservedOffset] != 0 }
+
 // checkCookie tries each key, as the BPF datapath does. Except during a key change, the first one fits.
 func (r keyring) checkCookie(b []byte, src, dst netip.Addr) reason {
 	for _, key := range r {
-		if be.Uint64(b[8:]) == key.Cookie(src, dst) {
+		if be.Uint64(b[cookieOffset:]) == key.Cookie(src, dst) {
 			return notDropped
 		}
 	}
@@ -88,7 +116,7 @@ func (r keyring) checkCookie(b []byte, src, dst netip.Addr) reason {
 func putControlHeader(b []byte, isDeferrable bool) {
 	clear(b[:headerLen])
 	b[0] = controlFirstByte
-	b[1] = controlType
+	b[protoOffset] = controlType
 	if isDeferrable {
 		b[modeOffset] = deferrable
 	}
@@ -99,15 +127,19 @@ func decapControl(b []byte) (data []byte, why reason) {
 	switch {
 	case len(b) < headerLen:
 		return nil, tooShort
-	case !isControl(b) || b[2]|b[3]|b[4]|b[5]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
+	case !isControl(b) || hasReservedBits(b):
+		return nil, badHeader
+	case b[hopsOffset] != 0 || b[optionsOffset] != 0 || b[modeOffset] > deferrable:
 		return nil, badHeader
 	}
 	return b[headerLen:], notDropped
 }
 
-func isControl(b []byte) bool { return len(b) > 1 && b[0] == controlFirstByte && b[1] == controlType }
+func isControl(b []byte) bool {
+	return len(b) > protoOffset && b[0] == controlFirstByte && b[protoOffset] == controlType
+}
 
-func isKeepalive(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
+func isKeepalive(b []byte) bool { return len(b) == headerLen && b[protoOffset] == header.ProtoNone }
 
 // A reason says why a packet was dropped.
 type reason uint8

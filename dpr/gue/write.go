@@ -1,7 +1,6 @@
 package gue
 
 import (
-	"cmp"
 	"os"
 	"time"
 
@@ -28,7 +27,7 @@ type outbox struct {
 	packetIndex [sendBatch]int // the index of each message's packet
 
 	refused     int // how many packets had a message that failed
-	lastRefused int // the index of the last one
+	lastRefused int // the index of the last such packet, or -1
 }
 
 // Write sends each packet to its Peer, with any padding that follows the IP packet, and GSO packets as their segments.
@@ -37,10 +36,13 @@ type outbox struct {
 func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.out.refused, u.out.lastRefused = 0, -1
-	peers, now := u.peers.Load(), time.Since(u.opened)
+	u.out.refused = 0
+	u.out.lastRefused = -1
+	peers := u.peers.Load()
+	now := time.Since(u.opened)
 	for i := range pkts {
-		if why := u.queuePacket(&pkts[i], i, peers.byID[pkts[i].Peer], now); why == notDropped {
+		p := &pkts[i]
+		if why := u.queuePacket(p, i, peers.byID[p.Peer], now); why == notDropped {
 			sent++
 		} else {
 			u.count.dropped[why].Add(1)
@@ -55,15 +57,16 @@ func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	return sent, nil
 }
 
-// queuePacket puts the datagrams of the packet with an index into the outbox.
+// queuePacket puts a packet's datagrams into the outbox. index is the packet's position in the batch of Write.
 func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Duration) reason {
 	if to == nil {
 		return noPeer
 	}
-	o, whole := &u.out, *p
+	out := &u.out
+	whole := *p
 	b, ok := segment.TrimPadding(p.Bytes())
 	whole.Len = len(b)
-	if !ok || p.Len > dpr.MaxPacket || !o.split.Start(&whole) {
+	if !ok || p.Len > dpr.MaxPacket || !out.split.Start(&whole) {
 		return malformed
 	}
 	var padding []byte
@@ -81,40 +84,45 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	if u.gro {
 		head[optionsOffset] = optionGRO
 	}
-	// What exceeds the MTU is an IPv6 packet of up to 1280 bytes, or a GSO packet whose datagrams allow fragments.
-	if fragments := len(padding) == 0 && o.split.MaxLen() > to.mtu; u.ignoresICMP && fragments != u.fragments {
+	// Only packets that may be fragmented exceed the MTU here: IPv6 packets of up to 1280 bytes, and GSO packets whose
+	// datagrams allow fragments. A padded packet is a probe, and must arrive whole or not at all.
+	fragments := len(padding) == 0 && out.split.MaxLen() > to.mtu
+	if u.ignoresICMP && fragments != u.fragments {
 		u.flush()
 		u.socket.allowFragments(fragments)
 		u.fragments = fragments
 	}
 	to.noteSent(now)
-	size, perMessage := headerLen+o.split.MaxLen()+len(padding), 1
+	size := headerLen + out.split.MaxLen() + len(padding)
+	perMessage := 1
 	if to.takesGSO(now) {
 		perMessage = max(1, min(maxGSOSegments, maxGSOBytes/size))
 	}
-	for o.split.Left() > 0 {
-		n := min(perMessage, o.split.Left())
-		if len(o.msgs) == sendBatch || len(o.buf)+n*size > cap(o.buf) {
+	for out.split.Left() > 0 {
+		n := min(perMessage, out.split.Left())
+		if len(out.msgs) == sendBatch || len(out.buf)+n*size > cap(out.buf) {
 			u.flush()
 		}
-		start := len(o.buf)
+		start := len(out.buf)
 		for range n {
-			o.buf = append(o.buf, head[:]...)
-			hdr, payload := o.split.Segment(o.buf[len(o.buf):cap(o.buf)])
-			o.buf = append(append(o.buf[:len(o.buf)+len(hdr)], payload...), padding...)
+			out.buf = append(out.buf, head[:]...)
+			hdr, payload := out.split.Segment(out.buf[len(out.buf):cap(out.buf)])
+			out.buf = out.buf[:len(out.buf)+len(hdr)] // Segment has written the headers in place
+			out.buf = append(out.buf, payload...)
+			out.buf = append(out.buf, padding...)
 		}
-		m := message{b: o.buf[start:], addr: to.addr, tos: tosOf(b)}
+		m := message{b: out.buf[start:], addr: to.addr, tos: tosOf(b)}
 		if n > 1 {
 			m.size = size
 		}
-		o.packetIndex[len(o.msgs)] = index
-		o.msgs = append(o.msgs, m)
+		out.packetIndex[len(out.msgs)] = index
+		out.msgs = append(out.msgs, m)
 	}
 	return notDropped
 }
 
 // sendKeepalive offers GRO to a peer that gets nothing else from this host, such as an entry host without a server.
-// Only peers that offer it themselves understand that.
+// Only peers that offer GRO themselves understand a keepalive.
 func (u *Uplink) sendKeepalive(to *peer, now time.Duration) {
 	if !u.gro || int64(now) < to.keepaliveAt.Load() || !to.takesGSO(now) {
 		return
@@ -122,26 +130,29 @@ func (u *Uplink) sendKeepalive(to *peer, now time.Duration) {
 	to.noteSent(now)
 	head := make([]byte, headerLen)
 	u.ring.Load().putHeader(head, 0, u.addr, to.addr.Addr())
-	head[1], head[optionsOffset] = header.ProtoNone, optionGRO
+	head[protoOffset] = header.ProtoNone
+	head[optionsOffset] = optionGRO
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.socket.send([]message{{b: head, addr: to.addr}}) // if it is lost, the peer is only slower
 }
 
+// flush sends the outbox's messages, and skips those that fail.
 func (u *Uplink) flush() {
-	o := &u.out
-	for at := 0; at < len(o.msgs); {
-		n := u.socket.send(o.msgs[at:])
-		for _, m := range o.msgs[at : at+n] {
-			u.count.sent.Add(uint64(1 + (len(m.b)-1)/cmp.Or(m.size, len(m.b))))
+	out := &u.out
+	for at := 0; at < len(out.msgs); {
+		n := u.socket.send(out.msgs[at:])
+		for _, m := range out.msgs[at : at+n] {
+			u.count.sent.Add(uint64(m.countDatagrams()))
 		}
-		if n == 0 && o.packetIndex[at] != o.lastRefused {
-			o.refused++
-			o.lastRefused = o.packetIndex[at]
+		if n == 0 && out.packetIndex[at] != out.lastRefused {
+			out.refused++
+			out.lastRefused = out.packetIndex[at]
 		}
 		at += max(n, 1)
 	}
-	o.buf, o.msgs = o.buf[:0], o.msgs[:0]
+	out.buf = out.buf[:0]
+	out.msgs = out.msgs[:0]
 }
 
 // tosOf returns the DSCP and ECN of an IP packet.

@@ -6,8 +6,8 @@
 // packet socket. So GSO packets leave whole, and nothing passes the host's firewall, which
 // would drop packets of connections that it does not track. Nothing passes IPsec policies either.
 //
-// If only a routing rule for a mark, port, protocol or user leads out of the interface that has a packet's source
-// address, the packet takes the default route of that rule, as the replies of a host with two uplinks do.
+// A host with two uplinks may route its replies by a rule for a mark, port, protocol or user. If only such a rule leads
+// out of the interface that has a packet's source address, the packet takes that rule's default route.
 //
 // A raw IP socket, and with it the firewall, takes the packets that need the kernel's help:
 // those for this host, those for a neighbour that is not resolved yet, and those for an

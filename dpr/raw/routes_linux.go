@@ -29,8 +29,8 @@ type path struct {
 	link   link
 	mac    macAddr    // of the neighbour, on Ethernet
 	framed bool       // a packet socket can send it; otherwise a raw IP socket must
-	to     netip.Addr // what a raw IP socket routes by
-	source netip.Addr // likewise, if valid
+	to     netip.Addr // the destination that a raw IP socket routes by
+	source netip.Addr // the source that a raw IP socket routes by; if it is invalid, the kernel chooses
 }
 
 // A routeCache finds the paths of packets. It forgets everything at once, when it is old or full: the
@@ -43,7 +43,7 @@ type routeCache struct {
 
 	now, expires time.Time
 	routes       map[routeKey]route
-	sources      map[netip.Addr]netip.Addr
+	sources      map[netip.Addr]netip.Addr      // the results of ownSource
 	uplinks      map[netip.Addr]gateway.Gateway // by source; IPv6 addresses by their /64
 	links        map[int]link
 	neighbours   map[nextHop]neighbour
@@ -68,8 +68,13 @@ func openRouteCache(count *counters) (*routeCache, error) {
 		return nil, err
 	}
 	return &routeCache{
-		kernel: kernel, rules: rules, uplinks: map[netip.Addr]gateway.Gateway{},
-		routes: map[routeKey]route{}, sources: map[netip.Addr]netip.Addr{}, links: map[int]link{}, neighbours: map[nextHop]neighbour{},
+		kernel:     kernel,
+		rules:      rules,
+		uplinks:    map[netip.Addr]gateway.Gateway{},
+		routes:     map[routeKey]route{},
+		sources:    map[netip.Addr]netip.Addr{},
+		links:      map[int]link{},
+		neighbours: map[nextHop]neighbour{},
 	}, nil
 }
 
@@ -92,24 +97,26 @@ func (c *routeCache) invalidate() {
 // setPeers replaces the peers, and starts to resolve new ones, since a padded probe cannot wait for that.
 func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, counterparts map[netip.Addr]netip.Addr, now time.Time) {
 	old := c.peers
-	c.peers, c.counterparts, c.now = peers, counterparts, now
+	c.peers = peers
+	c.counterparts = counterparts
+	c.now = now
 	c.invalidate()
 	for id := range peers {
 		if old[id] == nil {
-			c.pathToPeer(id, false)
-			c.pathToPeer(id, true)
+			for _, is6 := range [...]bool{false, true} {
+				c.pathToPeer(id, is6)
+			}
 		}
 	}
 }
 
 func (c *routeCache) pathOf(p *dpr.Packet) (path, reason) {
 	b, ok := segment.TrimPadding(p.Bytes())
-	is6 := ok && header.Version(b) == 6
-	switch {
-	case !ok:
+	if !ok {
 		return path{}, malformed
-	case p.Verdict == dpr.ToPeer:
-		return c.pathToPeer(p.Peer, is6)
+	}
+	if p.Verdict == dpr.ToPeer {
+		return c.pathToPeer(p.Peer, header.Version(b) == 6)
 	}
 	src, dst := addrsOf(b)
 	r := c.routeTo(src, dst)
@@ -122,9 +129,11 @@ func (c *routeCache) pathOf(p *dpr.Packet) (path, reason) {
 // addrsOf returns the addresses of a whole IP packet.
 func addrsOf(b []byte) (src, dst netip.Addr) {
 	if header.Version(b) == 6 {
-		return netip.AddrFrom16([16]byte(header.IPv6(b).Src())), netip.AddrFrom16([16]byte(header.IPv6(b).Dst()))
+		ip := header.IPv6(b)
+		return netip.AddrFrom16([16]byte(ip.Src())), netip.AddrFrom16([16]byte(ip.Dst()))
 	}
-	return netip.AddrFrom4([4]byte(header.IPv4(b).Src())), netip.AddrFrom4([4]byte(header.IPv4(b).Dst()))
+	ip := header.IPv4(b)
+	return netip.AddrFrom4([4]byte(ip.Src())), netip.AddrFrom4([4]byte(ip.Dst()))
 }
 
 // pathToPeer prefers an address of the packet's family, because only then can a raw IP socket stand in.
@@ -139,7 +148,8 @@ func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, reason) {
 				continue
 			}
 			r := c.routeTo(netip.Addr{}, a)
-			if r.kind != unix.RTN_UNICAST || r.encap || r.next.addr != a {
+			isOnLink := r.isPlain() && r.next.addr == a
+			if !isOnLink {
 				continue
 			}
 			if path := c.pathAlong(r, a); path.link.isEthernet() {
@@ -162,30 +172,34 @@ func (c *routeCache) linkOf(index int) link {
 func (c *routeCache) pathAlong(r route, to netip.Addr) path {
 	l := c.linkOf(r.next.index)
 	p := path{link: l, to: to, source: r.source}
-	switch {
-	case r.kind != unix.RTN_UNICAST || r.encap:
-	case l.isEthernet():
+	if !r.isPlain() {
+		return p
+	}
+	if l.isEthernet() {
 		p.mac, p.framed = c.resolve(r.next)
-	default:
+	} else {
 		p.framed = l.isBare()
 	}
 	return p
 }
 
 func (c *routeCache) routeTo(src, dst netip.Addr) route {
-	key := routeKey{src, dst}
-	r, known := c.routes[key]
-	if !known {
-		if len(c.routes) >= maxRoutes {
-			c.invalidate()
-		}
-		own := c.ownSource(src)
-		r = c.kernel.getRoute(own, dst, 0)
-		if up := c.uplinkOf(own); up.Interface != 0 && up.Interface != r.next.index && !c.hasOwnRoute(own, dst) {
-			r = route{kind: unix.RTN_UNICAST, next: nextHop{up.Interface, cmp.Or(up.Addr, dst)}, source: own}
-		}
-		c.routes[key] = r
+	key := routeKey{src: src, dst: dst}
+	if r, known := c.routes[key]; known {
+		return r
 	}
+	if len(c.routes) >= maxRoutes {
+		c.invalidate()
+	}
+	own := c.ownSource(src)
+	r := c.kernel.getRoute(own, dst, 0)
+	uplink := c.uplinkOf(own)
+	missesUplink := uplink.Interface != 0 && uplink.Interface != r.next.index
+	if missesUplink && !c.hasOwnRoute(own, dst) {
+		next := nextHop{index: uplink.Interface, addr: cmp.Or(uplink.Addr, dst)}
+		r = route{kind: unix.RTN_UNICAST, next: next, source: own}
+	}
+	c.routes[key] = r
 	return r
 }
 
@@ -215,18 +229,22 @@ func (c *routeCache) ownSource(src netip.Addr) netip.Addr {
 		return own
 	}
 	own = src
-	isOwn := c.isLocal(own)
-	if !isOwn {
-		own = c.counterparts[src]
-		if prefix, ok := c.counterparts[subnet.Of(src)]; ok {
-			own = subnet.WithInterfaceID(prefix, src)
-		}
-		isOwn = own.BitLen() == src.BitLen() && c.isLocal(own) // it may have been removed
-	}
-	if !isOwn {
-		own = netip.Addr{}
+	if !c.isLocal(src) {
+		own = c.counterpartOf(src)
 	}
 	c.sources[src] = own
+	return own
+}
+
+// counterpartOf returns this host's counterpart of a peer's frontend, or the zero Addr.
+func (c *routeCache) counterpartOf(frontend netip.Addr) netip.Addr {
+	own := c.counterparts[frontend]
+	if prefix, ok := c.counterparts[subnet.Of(frontend)]; ok {
+		own = subnet.WithInterfaceID(prefix, frontend)
+	}
+	if own.BitLen() != frontend.BitLen() || !c.isLocal(own) { // the address may have been removed
+		return netip.Addr{}
+	}
 	return own
 }
 
@@ -241,18 +259,18 @@ func (c *routeCache) isLocal(a netip.Addr) bool {
 // through the raw IP socket has had the same effect.
 func (c *routeCache) resolve(hop nextHop) (macAddr, bool) {
 	const (
-		usable = unix.NUD_REACHABLE | unix.NUD_DELAY | unix.NUD_PROBE | unix.NUD_PERMANENT | unix.NUD_NOARP
-		busy   = usable | unix.NUD_INCOMPLETE
+		usable            = unix.NUD_REACHABLE | unix.NUD_DELAY | unix.NUD_PROBE | unix.NUD_PERMANENT | unix.NUD_NOARP
+		usableOrResolving = usable | unix.NUD_INCOMPLETE
 	)
 	n := c.neighbours[hop]
 	if n.resolved || c.now.Sub(n.lookedUp) < resolveEvery {
 		return n.mac, n.resolved
 	}
 	mac, state := c.kernel.getNeighbour(hop)
-	if state&busy == 0 && c.kernel.useNeighbour(hop) {
+	if state&usableOrResolving == 0 && c.kernel.useNeighbour(hop) {
 		mac, state = c.kernel.getNeighbour(hop)
 	}
-	n = neighbour{mac, state&usable != 0, c.now}
+	n = neighbour{mac: mac, resolved: state&usable != 0, lookedUp: c.now}
 	c.neighbours[hop] = n
 	return n.mac, n.resolved
 }

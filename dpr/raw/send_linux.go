@@ -22,8 +22,9 @@ type frameHead [vnet.Len + ethernetLen]byte
 // A sender has the sockets that send. Packets that can leave as they are wait in a batch. The others
 // are rare: they are cut up and sent piece by piece.
 type sender struct {
-	frames, ip4, ip6 int // ip6 is -1 on a host without IPv6
-	count            *counters
+	frames   int // the packet socket
+	ip4, ip6 int // the raw IP sockets; ip6 is -1 on a host without IPv6
+	count    *counters
 
 	batch  *mmsg.Batch
 	queued [batchSize]struct {
@@ -32,17 +33,22 @@ type sender struct {
 		head   frameHead
 	}
 
-	single   *mmsg.Batch // of one message
+	// These fields serve the packets that are sent piece by piece.
+	single   *mmsg.Batch // has room for one message
 	head     frameHead
 	split    segment.Splitter
-	segment  []dpr.Packet // one
+	segment  []dpr.Packet // has room for one segment
 	fragment []byte
 }
 
 func openSender(count *counters) (_ *sender, err error) {
 	s := &sender{
-		ip4: -1, ip6: -1, count: count,
-		batch: mmsg.NewBatch(batchSize), single: mmsg.NewBatch(1), segment: dpr.NewPackets(1, dpr.MaxPacket),
+		ip4:     -1,
+		ip6:     -1,
+		count:   count,
+		batch:   mmsg.NewBatch(batchSize),
+		single:  mmsg.NewBatch(1),
+		segment: dpr.NewPackets(1, dpr.MaxPacket),
 	}
 	// With these protocols the sockets receive nothing.
 	if s.frames, err = openSocket(unix.AF_PACKET, 0); err != nil {
@@ -52,7 +58,8 @@ func openSender(count *counters) (_ *sender, err error) {
 		s.close()
 		return nil, err
 	}
-	if s.ip6, err = openSocket(unix.AF_INET6, unix.IPPROTO_RAW); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
+	s.ip6, err = openSocket(unix.AF_INET6, unix.IPPROTO_RAW)
+	if err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
 		s.close()
 		return nil, err
 	}
@@ -75,8 +82,9 @@ func (s *sender) send(p *dpr.Packet, path *path) {
 			s.countResult(malformed)
 			return
 		}
-		// TCP does not mind where it is cut.
-		if room := path.link.mtu - s.split.HeaderLen(); p.GSO.Type != dpr.GSOUDP && 0 < room && room < int(p.GSO.Size) {
+		// TCP does not mind where it is cut, so its segments shrink to fit the link.
+		room := path.link.mtu - s.split.HeaderLen()
+		if p.GSO.Type != dpr.GSOUDP && 0 < room && room < int(p.GSO.Size) {
 			p.GSO.Size = uint16(room)
 		}
 		longest = min(p.Len, s.split.HeaderLen()+int(p.GSO.Size))
@@ -87,7 +95,8 @@ func (s *sender) send(p *dpr.Packet, path *path) {
 		return
 	}
 	q := &s.queued[s.batch.Len()]
-	q.packet, q.path = p, *path
+	q.packet = p
+	q.path = *path
 	addFrame(s.batch, &q.head, p.Bytes(), p.GSO, path)
 	if s.batch.Full() {
 		s.flush()
@@ -95,14 +104,16 @@ func (s *sender) send(p *dpr.Packet, path *path) {
 }
 
 func addFrame(batch *mmsg.Batch, head *frameHead, b []byte, gso dpr.GSO, path *path) {
-	etherType, linkLen := uint16(unix.ETH_P_IP), 0
+	etherType := uint16(unix.ETH_P_IP)
+	linkLen := 0
 	if header.Version(b) == 6 {
 		etherType = unix.ETH_P_IPV6
 	}
 	if path.link.isEthernet() {
 		linkLen = ethernetLen
-		ethernet := append(append(head[:vnet.Len], path.mac[:]...), path.link.mac[:]...)
-		binary.BigEndian.PutUint16(head[len(ethernet):], etherType)
+		filled := append(head[:vnet.Len], path.mac[:]...) // the destination
+		filled = append(filled, path.link.mac[:]...)      // the source
+		binary.BigEndian.PutUint16(head[len(filled):], etherType)
 	}
 	vnet.Put(head[:], b, gso, linkLen)
 	batch.Add(head[:vnet.Len+linkLen], b).SetLink(path.link.index, etherType)
@@ -116,8 +127,9 @@ func (s *sender) flush() {
 			at += n
 			continue
 		}
-		if q := &s.queued[at]; errors.Is(err, unix.EINVAL) && q.packet.GSO.Type != dpr.GSONone {
-			s.countResult(s.sendSegments(q.packet, &q.path)) // UDP needs Linux 6.2
+		failed := &s.queued[at]
+		if errors.Is(err, unix.EINVAL) && failed.packet.GSO.Type != dpr.GSONone {
+			s.countResult(s.sendSegments(failed.packet, &failed.path)) // Linux before 6.2 refuses UDP GSO here
 		} else {
 			s.countResult(reasonOf(err))
 		}
@@ -137,11 +149,13 @@ func (s *sender) countResult(why reason) {
 // sendSegments sends a packet's segments with complete checksums, until one fails.
 func (s *sender) sendSegments(p *dpr.Packet, path *path) reason {
 	b, _ := segment.TrimPadding(p.Bytes())
-	padded, otherFamily := len(b) < p.Len, path.to.Is6() != (header.Version(b) == 6)
+	padded := len(b) < p.Len
+	otherFamily := path.to.Is6() != (header.Version(b) == 6)
+	needsFrame := padded || otherFamily
 	switch {
 	case padded && p.Len > path.link.mtu:
 		return tooLong
-	case !path.framed && p.Verdict == dpr.ToPeer && (padded || otherFamily):
+	case p.Verdict == dpr.ToPeer && needsFrame && !path.framed:
 		return unresolved
 	}
 	whole := *p
@@ -203,12 +217,18 @@ func (s *sender) addRouted(b []byte, path *path) (fd int) {
 	m.SetAddr(netip.AddrPortFrom(path.to, 0))
 	source := path.source.As16() // zero lets the kernel choose
 	if path.to.Is6() {
-		copy(m.AddControl(unix.SOL_IPV6, unix.IPV6_PKTINFO, unix.SizeofInet6Pktinfo), source[:])
+		info := m.AddControl(unix.SOL_IPV6, unix.IPV6_PKTINFO, unix.SizeofInet6Pktinfo)
+		copy(info, source[:])
 		return s.ip6
 	}
-	copy(m.AddControl(unix.SOL_IP, unix.IP_PKTINFO, unix.SizeofInet4Pktinfo)[4:], source[12:])
-	if ip := header.IPv4(b); ip.ID() == 0 && (ip.More() || ip.FragOffset() > 0) {
-		ip.SetID(1 << 15) // the kernel would replace 0, differently in each fragment; it does the checksum
+	info := m.AddControl(unix.SOL_IP, unix.IP_PKTINFO, unix.SizeofInet4Pktinfo)
+	copy(info[4:], source[12:]) // the field ipi_spec_dst gets the four bytes of the IPv4 address
+	ip := header.IPv4(b)
+	isFragment := ip.More() || ip.FragOffset() > 0
+	if isFragment && ip.ID() == 0 {
+		// The kernel would replace the ID 0, differently in each fragment. Any other ID will do, and the kernel
+		// computes the header's checksum.
+		ip.SetID(1 << 15)
 	}
 	return s.ip4
 }

@@ -32,15 +32,18 @@ type Socket struct {
 }
 
 type counters struct {
-	sent, routed, lookups atomic.Uint64 // routed counts those of sent that took a raw IP socket
-	dropped               [numReasons]atomic.Uint64
+	sent    atomic.Uint64
+	routed  atomic.Uint64 // the sent packets that took a raw IP socket
+	lookups atomic.Uint64 // requests to the kernel about routes, interfaces and neighbours
+	dropped [numReasons]atomic.Uint64
 }
 
 // Open opens the sockets in the network namespace of the calling thread; any thread may use them. It needs CAP_NET_RAW
 // there, and before Linux 5.17 CAP_NET_ADMIN, too. On an error nothing is left behind.
 func Open() (_ *Socket, err error) {
 	s := new(Socket)
-	if s.out, err = openSender(&s.count); err == nil {
+	s.out, err = openSender(&s.count)
+	if err == nil {
 		s.routes, err = openRouteCache(&s.count)
 	}
 	if err != nil {
@@ -70,6 +73,9 @@ func openSocket(family, protocol int) (int, error) {
 }
 
 func setOptions(fd, family int) error {
+	set := func(name string, level, option, value int) error {
+		return os.NewSyscallError(name, unix.SetsockoptInt(fd, level, option, value))
+	}
 	mmsg.EnlargeBuffers(fd)
 	mark := uint32(Mark) // as a constant it would not fit an int of 32 bits
 	if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, int(mark)); err != nil {
@@ -79,14 +85,14 @@ func setOptions(fd, family int) error {
 	// about the path, which anybody can forge.
 	switch family {
 	case unix.AF_PACKET:
-		return os.NewSyscallError("PACKET_VNET_HDR", unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1))
+		return set("PACKET_VNET_HDR", unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1)
 	case unix.AF_INET:
-		return os.NewSyscallError("IP_MTU_DISCOVER", unix.SetsockoptInt(fd, unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE))
+		return set("IP_MTU_DISCOVER", unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)
 	}
 	return errors.Join(
-		os.NewSyscallError("IPV6_MTU_DISCOVER", unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)),
-		// The source may be an address that only a local route makes this host's.
-		os.NewSyscallError("IPV6_FREEBIND", unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1)),
+		set("IPV6_MTU_DISCOVER", unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE),
+		// The source may belong to this host only by a local route, and not be on any interface.
+		set("IPV6_FREEBIND", unix.SOL_IPV6, unix.IPV6_FREEBIND, 1),
 	)
 }
 
@@ -94,7 +100,8 @@ func setOptions(fd, family int) error {
 // and Addrs that is on an Ethernet with this host, preferably of the packet's family. A reply from a peer's frontend is
 // routed like one from its counterpart, so that routing rules for sources apply. Nothing is sent to a peer with ID 0.
 func (s *Socket) SetPeers(peers []dpr.Peer) error {
-	addrs, counterparts := make(map[dpr.PeerID][]netip.Addr, len(peers)), make(map[netip.Addr]netip.Addr)
+	addrs := make(map[dpr.PeerID][]netip.Addr, len(peers))
+	counterparts := make(map[netip.Addr]netip.Addr)
 	for _, p := range peers {
 		for _, c := range p.Counterparts {
 			counterparts[c.Frontend.Unmap()] = c.Local.Unmap()

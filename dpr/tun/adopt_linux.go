@@ -21,8 +21,8 @@ type descriptor interface {
 	syscall.Conn
 }
 
-// descriptorOf returns the descriptor of a TUN, or nil. water keeps it in a field; that type is known by name, so that
-// importers need not link the package.
+// descriptorOf returns the descriptor of a TUN, or nil. An Interface of package water keeps its descriptor in a field.
+// The type is recognized by its name, so that importers need not link water.
 func descriptorOf(t io.ReadWriteCloser) descriptor {
 	if v := reflect.ValueOf(t); v.Type().String() == "*water.Interface" {
 		if field := v.Elem().FieldByName("ReadWriteCloser"); field.IsValid() {
@@ -47,7 +47,8 @@ func askKernel(t io.ReadWriteCloser) (name string, flags uint16, err error) {
 	return about.Name(), about.Uint16(), err
 }
 
-// hasPacketInfo reports whether a TUN is known to lack IFF_NO_PI. TUNGETIFF uses that bit for IFF_NOFILTER, too.
+// hasPacketInfo reports whether a TUN is known to lack IFF_NO_PI. It asks by netlink, because TUNGETIFF uses the same
+// bit for IFF_NOFILTER.
 func hasPacketInfo(name string) bool {
 	link, _ := netlink.LinkByName(name)
 	t, isTUN := link.(*netlink.Tuntap)
@@ -56,10 +57,9 @@ func hasPacketInfo(name string) bool {
 
 // adopt turns the offloads of a TUN on. If the error matches errors.ErrUnsupported, nothing has changed.
 //
-// The kernel adds a virtio_net_hdr only for a descriptor that has asked for it when it attached, and it lets only one
-// attach. So the interface is made persistent for a moment, while a new descriptor takes the place of the old one.
+// The kernel adds a virtio_net_hdr only if a descriptor asks for one when it attaches, and only one descriptor can be
+// attached. So the interface is made persistent for a moment, while a new descriptor takes the place of the old one.
 func adopt(t io.ReadWriteCloser) (*Interface, error) {
-	unsupported := func(why error) (*Interface, error) { return nil, fmt.Errorf("%w: %w", errors.ErrUnsupported, why) }
 	name, flags, err := askKernel(t)
 	d := descriptorOf(t)
 	file, isFile := d.(*os.File)
@@ -82,6 +82,16 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	case flags&(unix.IFF_MULTI_QUEUE|unix.IFF_PERSIST) != 0: // offloads would surprise its other users
 		return unsupported(fmt.Errorf("%s is persistent, or has several queues", name))
 	}
+	return replaceDescriptor(file, name)
+}
+
+// unsupported is the result for a TUN that works, but cannot have offloads.
+func unsupported(why error) (*Interface, error) {
+	return nil, fmt.Errorf("%w: %w", errors.ErrUnsupported, why)
+}
+
+// replaceDescriptor gives the file of a TUN a new descriptor, which has offloads.
+func replaceDescriptor(file *os.File, name string) (*Interface, error) {
 	fd, err := openDevice()
 	if err != nil {
 		return unsupported(err)
@@ -92,10 +102,12 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 			unix.Close(fd)
 		}
 	}()
+	// EBUSY shows that the name leads to an interface that is in use, as this TUN is.
 	if _, err := attach(fd, name); !errors.Is(err, unix.EBUSY) {
 		return unsupported(fmt.Errorf("%s cannot be opened again in this network namespace: %v", name, err))
 	}
-	if err := control(file, func(fd int) error { return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1) }); err != nil {
+	makePersistent := func(old int) error { return unix.IoctlSetInt(old, unix.TUNSETPERSIST, 1) }
+	if err := control(file, makePersistent); err != nil {
 		return unsupported(err)
 	}
 	file.Close()
@@ -103,7 +115,8 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 		return nil, err
 	}
 	// The owner's pointer leads to the new descriptor from now on, so that its Close still ends the interface.
-	*file, isInUse = *os.NewFile(uintptr(fd), file.Name()), true
+	*file = *os.NewFile(uintptr(fd), file.Name())
+	isInUse = true
 	return newInterface(file, name), nil
 }
 
@@ -119,7 +132,8 @@ func checkAdopted(fd int) error {
 
 // reattach attaches to a persistent interface, and ends its persistence. If it cannot, it makes the interface anew.
 func reattach(fd int, name string) error {
-	// water's descriptor is inherited by child processes, and those that are starting have all descriptors for a moment.
+	// A child process may still hold the old descriptor. Any child does for a moment while it starts, and one that has
+	// inherited water's descriptor does for good.
 	for pause := time.Millisecond; pause < 200*time.Millisecond; pause *= 2 {
 		if _, err := attach(fd, name); err == nil {
 			return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 0)
@@ -135,11 +149,11 @@ func reattach(fd int, name string) error {
 
 // control calls f with a file's descriptor, which stays non-blocking.
 func control(file descriptor, f func(fd int) error) (err error) {
-	conn, failed := file.SyscallConn()
-	if failed == nil {
-		failed = conn.Control(func(fd uintptr) { err = f(int(fd)) })
+	conn, connErr := file.SyscallConn()
+	if connErr == nil {
+		connErr = conn.Control(func(fd uintptr) { err = f(int(fd)) })
 	}
-	return errors.Join(failed, err)
+	return errors.Join(connErr, err)
 }
 
 func isClosed(d descriptor) bool { return control(d, func(int) error { return nil }) != nil }

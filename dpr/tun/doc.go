@@ -28,16 +28,17 @@ import (
 //   - an *os.File or an interface of github.com/songgao/water, unless it is persistent or has several queues.
 //
 // For any other, t's Read and Write must carry one IP packet each, without a header. Adopt then logs a warning; a nil
-// log means slog.Default(). It refuses a descriptor that is of a TAP, or has packet information.
+// log means slog.Default(). Adopt refuses a TAP, and a TUN with packet information.
 //
 // If a child process has inherited the TUN's descriptor, the interface is made anew, and keeps only its name.
 func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {
 	if isNil(t) {
 		return nil, errors.New("tun: the TUN to adopt is nil: open one first")
 	}
-	switch i, err := adopt(t); {
+	device, err := adopt(t)
+	switch {
 	case err == nil:
-		return i, nil
+		return device, nil
 	case errors.Is(err, errors.ErrUnsupported):
 		cmp.Or(log, slog.Default()).Warn("this TUN cannot have offloads, so transfers through it are about 15 times slower", "why", err)
 		return dpr.FromReadWriter(t), nil

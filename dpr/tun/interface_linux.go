@@ -28,14 +28,14 @@ type Interface struct {
 
 	file descriptor
 	conn syscall.RawConn
-	// reading is the state of the pending Read. A closure with it would be allocated in each.
+	// reading is the state of the pending Read. A closure that held this state would be allocated in each call.
 	reading struct {
 		try  func(fd uintptr) bool
 		pkts []dpr.Packet
 		n    int
 		err  error
 	}
-	// writing is the same for writeShort.
+	// writing is the state of the pending writeShort, which must not allocate a closure either.
 	writing struct {
 		sync.Mutex
 		try   func(fd uintptr) bool
@@ -53,7 +53,8 @@ var (
 func newInterface(file descriptor, name string) *Interface {
 	i := &Interface{Name: name, file: file}
 	i.conn, _ = i.file.SyscallConn() // fails only for a nil file
-	i.reading.try, i.writing.try = i.readWaiting, i.writeNow
+	i.reading.try = i.readWaiting
+	i.writing.try = i.writeNow
 	return i
 }
 
@@ -72,7 +73,9 @@ func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 		return 0, nil
 	}
 	r := &i.reading
-	r.pkts, r.n, r.err = pkts, 0, nil
+	r.pkts = pkts
+	r.n = 0
+	r.err = nil
 	err := cmp.Or(i.conn.Read(r.try), r.err)
 	r.pkts = nil
 	if r.n == 0 {
@@ -94,18 +97,21 @@ func (i *Interface) readWaiting(fd uintptr) bool {
 		case errors.Is(err, unix.EAGAIN):
 			return r.n > 0
 		case errors.Is(err, unix.EINTR):
+			continue
 		case err != nil:
 			r.err = err
 			return true
-		case i.accept(p, n-vnet.Len):
-			r.n, bytes = r.n+1, bytes+n
+		}
+		if i.accept(p, n-vnet.Len) {
+			r.n++
+			bytes += n
 		}
 	}
 	return true
 }
 
-// readNow reads from a file that never blocks. So Go's scheduler need not know, which saves a tenth of a busy
-// router's time.
+// readNow reads from a file that never blocks. So Go's scheduler need not be told of the system call, which saves a
+// tenth of a busy router's time.
 func readNow(fd uintptr, b []byte) (int, error) {
 	n, _, errno := unix.RawSyscall(unix.SYS_READ, fd, uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
 	if errno != 0 {
@@ -129,7 +135,8 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 // because of its content, the packet is dropped. An error says that the interface is closed, deleted or down.
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	write := i.writeShort
-	if file, isFile := i.file.(*os.File); isFile && len(pkts) >= longBatch { // a wrapper's Write may expect no header
+	// Only the Write of an *os.File is sure to take the header. That of a wrapper may expect a bare packet.
+	if file, isFile := i.file.(*os.File); isFile && len(pkts) >= longBatch {
 		write = file.Write
 	}
 	for k := range pkts {
@@ -151,9 +158,9 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	return sent, nil
 }
 
-// longBatch is the number of packets from which on Go's scheduler is told about the system calls. That wakes its
-// monitor thread, which costs a lightly loaded router more than the packets do. A busy one needs the monitor, so
-// that its other goroutines get their turn.
+// longBatch is the length of the shortest batch for which Go's scheduler is told about the system calls. Telling it
+// wakes its monitor thread, which costs a lightly loaded router more than the packets do. A busy router needs the
+// monitor, so that its other goroutines get their turn.
 const longBatch = 4
 
 // writeShort is the file's Write, without telling the scheduler.
@@ -170,12 +177,15 @@ func (i *Interface) writeShort(b []byte) (int, error) {
 	return len(b), err
 }
 
+// writeNow tries the pending write, and reports whether writeShort may return.
 func (i *Interface) writeNow(fd uintptr) bool {
 	w := &i.writing
-	for w.errno = unix.EINTR; w.errno == unix.EINTR; {
+	for {
 		_, _, w.errno = unix.RawSyscall(unix.SYS_WRITE, fd, uintptr(unsafe.Pointer(unsafe.SliceData(w.b))), uintptr(len(w.b)))
+		if w.errno != unix.EINTR {
+			return w.errno != unix.EAGAIN
+		}
 	}
-	return w.errno != unix.EAGAIN
 }
 
 func isFatal(err error) bool {
@@ -190,8 +200,9 @@ func (i *Interface) wrapError(op string, err error) error {
 		err = os.ErrClosed
 	case errors.Is(err, unix.EIO):
 		err = errDown
-	case errors.Is(err, unix.EBADFD), errors.Is(err, unix.EFAULT), // EFAULT: while a Read waited
-		!errors.As(err, &errno): // from the poller, after EPOLLERR
+	case errors.Is(err, unix.EBADFD), errors.Is(err, unix.EFAULT): // a Read that was waiting gets EFAULT
+		err = errGone
+	case !errors.As(err, &errno): // Go's poller has an error of its own for EPOLLERR
 		err = errGone
 	}
 	return fmt.Errorf("tun: %s %s: %w", op, i.Name, err)

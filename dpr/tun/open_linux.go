@@ -22,7 +22,8 @@ func Open(name string) (*Interface, error) {
 	if err != nil {
 		return nil, err
 	}
-	if name, err = attach(fd, cmp.Or(name, "carom%d")); err != nil {
+	name, err = attach(fd, cmp.Or(name, "carom%d"))
+	if err != nil {
 		unix.Close(fd)
 		return nil, err
 	}
