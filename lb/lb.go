@@ -51,11 +51,16 @@ type Host struct {
 	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always current, as
 	// for the local host.
 	Age time.Duration
-	// Live counts the connections that the entry host has redirected to this host, less those that have
-	// ended. Only the change since LiveAtReport means something. It keeps counting after the snapshot was
-	// made, and later snapshots share it. For the local host it counts all connections that it serves, and
-	// Conns and LiveAtReport are 0, so its count is always exact. With the zero Gauge, counts are not
-	// corrected.
+	// Live is the entry host's own running count for this host. It keeps counting after the snapshot was made, and
+	// later snapshots share it. To compare hosts, use [Host.Estimate].
+	//
+	// For a peer, Live rises with each flow that the entry host redirects there, at its first packet, and falls with
+	// each such flow that the entry host sees end. It has none of the peer's other connections. A bare engine also
+	// subtracts the flows that expire or are evicted, but a node of package dpr/node does not. So Live need not return
+	// to 0, and only its change since LiveAtReport means something. With the zero Gauge, Conns is not corrected.
+	//
+	// For the local host, Live counts the connections that it serves now, whichever their entry host is. These may
+	// include handshakes in progress, and a brief UDP flow counts for only a second. Conns and LiveAtReport are 0.
 	Live Gauge
 	// LiveAtReport is the value of Live when the report arrived.
 	LiveAtReport int32
@@ -165,6 +170,7 @@ func (h *Host) FreshConns() (conns int64, ok bool) {
 	if h.Notice == nil {
 		return 0, false
 	}
+	// The word's upper half is the pushed count plus one, and its lower half is what Live was then.
 	word := h.Notice.word.Load()
 	since := h.Live.Load() - int32(word) // wraps like the counter does
 	return int64(word>>32) - 1 + int64(max(since, 0)), word != 0
@@ -263,7 +269,7 @@ type Policy interface {
 }
 
 // Validate returns an error if the policy is nil, or a nil pointer. A policy that wraps others may have a
-// method Validate, which checks these. Validate does not check numbers: policies replace unusable ones with
+// method Validate, which checks the inner ones. Validate does not check numbers: policies replace unusable ones with
 // defaults or limits.
 func Validate(p Policy) error {
 	switch v := reflect.ValueOf(p); {
