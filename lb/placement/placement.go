@@ -76,42 +76,53 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 	if err != nil {
 		return Steps{}, err
 	}
-	var s Steps
+	var steps Steps
 	for range p.copies {
-		c, victim := p.bestCopy()
-		if c.Value < p.MinValue {
+		best := p.bestCopy()
+		if best.value < p.MinValue {
 			break
 		}
-		if victim >= 0 {
-			p.remove(victim, c.Host)
+		if best.victim != noObject {
+			p.remove(best.victim, best.host)
 		}
-		v := int(c.Object)
-		p.add(v, c.Host)
-		p.planned[copyKey{v, c.Host}] = true
+		p.add(best.object, best.host)
+		p.planned[best.copyKey] = true
 		p.spread()
-		c.Object = objects[v].ID
-		s.Copies = append(s.Copies, c)
+		steps.Copies = append(steps.Copies, Copy{Object: objects[best.object].ID, Host: best.host, Value: best.value})
 	}
-	s.Spare = p.spareCopies(hosts)
-	return s, nil
+	steps.Spare = p.spareCopies(hosts)
+	return steps, nil
 }
 
+const (
+	defaultMinValue = 0.2
+	// firstSpreads is how many rounds it takes to balance the demand, starting from idle hosts.
+	firstSpreads = 4
+)
+
+// newPlan checks the arguments of Plan. Its comparisons are negated so that they refuse NaN, too.
 func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	if o.MaxCopies < 0 || !(o.MinValue >= 0) {
 		return nil, fmt.Errorf("placement: Options: MaxCopies %d, MinValue %g: neither can be negative", o.MaxCopies, o.MinValue)
 	}
 	if o.MinValue == 0 {
-		o.MinValue = 0.2
+		o.MinValue = defaultMinValue
 	}
-	p := &plan{Options: o, copies: cmp.Or(o.MaxCopies, len(hosts)), objects: objects, index: make(map[uint64]int, len(objects)), planned: map[copyKey]bool{}}
-	for v, x := range objects {
-		if !(x.Demand >= 0 && x.Demand <= math.MaxFloat32) {
-			return nil, fmt.Errorf("placement: objects[%d].Demand is %g: give a number from 0", v, x.Demand)
+	p := &plan{
+		Options: o,
+		copies:  cmp.Or(o.MaxCopies, len(hosts)),
+		objects: objects,
+		index:   make(map[uint64]int, len(objects)),
+		planned: map[copyKey]bool{},
+	}
+	for i, object := range objects {
+		if !(object.Demand >= 0 && object.Demand <= math.MaxFloat32) {
+			return nil, fmt.Errorf("placement: objects[%d].Demand is %g: give a number from 0", i, object.Demand)
 		}
-		if _, twice := p.index[x.ID]; twice {
-			return nil, fmt.Errorf("placement: objects[%d].ID: %d appears twice", v, x.ID)
+		if _, twice := p.index[object.ID]; twice {
+			return nil, fmt.Errorf("placement: objects[%d].ID: %d appears twice", i, object.ID)
 		}
-		p.index[x.ID] = v
+		p.index[object.ID] = i
 	}
 	p.holders = make([][]share, len(objects))
 	for i, h := range hosts {
@@ -123,17 +134,17 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 		}
 		p.hosts = append(p.hosts, server{conns: h.MaxConns, free: h.MaxObjects})
 		for _, id := range h.Objects {
-			v, known := p.index[id]
+			object, known := p.index[id]
 			if !known {
 				return nil, fmt.Errorf("placement: hosts[%d].Objects: %d is not among the objects", i, id)
 			}
-			if p.shareOf(v, i) != nil {
+			if p.shareOf(object, i) != nil {
 				return nil, fmt.Errorf("placement: hosts[%d].Objects: %d appears twice", i, id)
 			}
-			p.add(v, i)
+			p.add(object, i)
 		}
 	}
-	for range 4 {
+	for range firstSpreads {
 		p.spread()
 	}
 	return p, nil
@@ -148,17 +159,23 @@ func (p *plan) spareCopies(hosts []Host) (list []Copy) {
 	for i, h := range hosts {
 		for _, id := range h.Objects {
 			c := Copy{Object: id, Host: i, Value: dropped}
-			v := p.index[id]
-			if p.shareOf(v, i) != nil {
-				c.Value = p.value(v, i)
+			object := p.index[id]
+			if p.shareOf(object, i) != nil {
+				c.Value = p.value(object, i)
 			}
-			switch best, have := kept[v]; {
-			case p.HasOrigin, have && best.Value >= c.Value:
+			if p.HasOrigin {
 				list = append(list, c)
-			case have:
-				kept[v], list = c, append(list, best)
+				continue
+			}
+			best, isKept := kept[object]
+			switch {
+			case !isKept:
+				kept[object] = c
+			case best.Value >= c.Value:
+				list = append(list, c)
 			default:
-				kept[v] = c
+				list = append(list, best)
+				kept[object] = c
 			}
 		}
 	}

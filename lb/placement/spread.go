@@ -6,23 +6,34 @@ import (
 	"slices"
 )
 
-// A plan records who holds what, and how the demand would spread over the holders.
+// A plan records who holds what, and how the demand would spread over the holders. It refers to objects and hosts by
+// their indexes.
 type plan struct {
 	Options
-	copies  int
+	copies  int // the most copies to make
 	objects []Object
 	index   map[uint64]int // of objects, by ID
 	hosts   []server
-	holders [][]share // by object
-	planned map[copyKey]bool
+	holders [][]share        // by object
+	planned map[copyKey]bool // the copies that do not exist yet
 }
 
 type copyKey struct{ object, host int }
 
+// noObject stands in place of an object's index if there is no such object.
+const noObject = -1
+
+// A proposal is a copy that could be made.
+type proposal struct {
+	copyKey
+	value  float64 // the connections that the copy saves, less those that dropping the victim costs
+	victim int     // the object that the host must drop first, or noObject if it has room
+}
+
 type server struct {
-	conns float64 // that the host can serve
-	load  float64 // expected
-	free  int     // room
+	conns float64 // how many connections the host can serve
+	load  float64 // how many connections it is expected to get
+	free  int     // how many more objects fit on it
 }
 
 func (s *server) utilization() float64 { return s.load / s.conns }
@@ -64,15 +75,16 @@ func (p *plan) remove(object, host int) {
 // connections do. Since other demands move meanwhile, it takes a few rounds until
 // everything is balanced.
 func (p *plan) spread() {
-	for v := range p.objects {
-		list := p.holders[v]
+	for object := range p.objects {
+		list := p.holders[object]
 		for _, s := range list {
 			p.hosts[s.host].load -= s.load
 		}
 		slices.SortFunc(list, func(a, b share) int {
-			return cmp.Or(cmp.Compare(p.hosts[a.host].utilization(), p.hosts[b.host].utilization()), a.host-b.host)
+			byUse := cmp.Compare(p.hosts[a.host].utilization(), p.hosts[b.host].utilization())
+			return cmp.Or(byUse, a.host-b.host)
 		})
-		level := p.level(list, p.objects[v].Demand)
+		level := p.level(list, p.objects[object].Demand)
 		for k := range list {
 			h := &p.hosts[list[k].host]
 			list[k].load = max(level*h.conns-h.load, 0)
@@ -81,13 +93,15 @@ func (p *plan) spread() {
 	}
 }
 
-// level returns how much holders are used after a demand is spread over them, beginning
-// with the least used.
+// level returns the utilization up to which a demand fills its holders, as water would. The list must be sorted, with
+// the least used holder first.
 func (p *plan) level(list []share, demand float64) (level float64) {
-	load, conns := demand, 0.0
+	load := demand
+	conns := 0.0
 	for k, s := range list {
 		h := &p.hosts[s.host]
-		load, conns = load+h.load, conns+h.conns
+		load += h.load
+		conns += h.conns
 		level = load / conns
 		if k+1 < len(list) && level <= p.hosts[list[k+1].host].utilization() {
 			break
@@ -98,7 +112,8 @@ func (p *plan) level(list []share, demand float64) (level float64) {
 
 // value returns how many connections would be refused if a host dropped an object.
 func (p *plan) value(object, host int) float64 {
-	load, other := p.shareOf(object, host).load, math.Inf(1)
+	load := p.shareOf(object, host).load
+	other := math.Inf(1) // the utilization of the best other holder, if it took over this load
 	for _, s := range p.holders[object] {
 		if h := &p.hosts[s.host]; s.host != host {
 			other = min(other, (h.load+load)/h.conns)
@@ -107,65 +122,78 @@ func (p *plan) value(object, host int) float64 {
 	return load * max(refusalRisk(other)-refusalRisk(p.hosts[host].utilization()), 0)
 }
 
-// bestCopy returns the copy that saves most, with the object's index as its ID. It also returns
-// the index of the object to drop for it, or -1 if there is room.
-func (p *plan) bestCopy() (most Copy, victim int) {
-	victim = -1
-	uses := make([]float64, len(p.objects)) // mean use of each object's holders
-	conns := make([]float64, len(p.objects))
-	for v, list := range p.holders {
-		uses[v] = math.Inf(1)
+// bestCopy returns the copy that saves most. Its value is 0 if no copy saves anything.
+func (p *plan) bestCopy() proposal {
+	best := proposal{victim: noObject}
+	uses := make([]float64, len(p.objects))  // the utilization of each object's least used holder
+	conns := make([]float64, len(p.objects)) // the capacity of all its holders
+	for object, list := range p.holders {
+		uses[object] = math.Inf(1)
 		for _, s := range list {
-			uses[v] = min(uses[v], p.hosts[s.host].utilization())
-			conns[v] += p.hosts[s.host].conns
+			uses[object] = min(uses[object], p.hosts[s.host].utilization())
+			conns[object] += p.hosts[s.host].conns
 		}
 	}
 	for i := range p.hosts {
 		h := &p.hosts[i]
-		cost, drop := 0.0, -1
+		cost := 0.0
+		victim := noObject
 		if h.free == 0 {
-			cost, drop = p.leastValuable(i)
-			if drop < 0 {
+			cost, victim = p.leastValuable(i)
+			if victim == noObject {
 				continue
 			}
 		}
-		for v := range p.objects {
-			if uses[v] <= h.utilization() || p.shareOf(v, i) != nil {
+		for object := range p.objects {
+			if uses[object] <= h.utilization() || p.shareOf(object, i) != nil {
 				continue
 			}
-			moved := min(p.objects[v].Demand, max(h.conns-h.load, 0))
-			if conns[v] > 0 {
-				moved = min(moved, (uses[v]-h.utilization())/(1/conns[v]+1/h.conns))
+			moved := min(p.objects[object].Demand, max(h.conns-h.load, 0))
+			if conns[object] > 0 {
+				// Connections move only until this host is as busy as the holders.
+				untilEven := (uses[object] - h.utilization()) / (1/conns[object] + 1/h.conns)
+				moved = min(moved, untilEven)
 			}
-			after := (h.load + moved/2) / h.conns
-			if gain := moved*(refusalRisk(uses[v])-refusalRisk(after)) - cost; gain > most.Value {
-				most, victim = Copy{Object: uint64(v), Host: i, Value: gain}, drop
+			halfway := (h.load + moved/2) / h.conns // the utilization that the average moved connection meets
+			gain := moved*(refusalRisk(uses[object])-refusalRisk(halfway)) - cost
+			if gain > best.value {
+				best = proposal{copyKey: copyKey{object, i}, value: gain, victim: victim}
 			}
 		}
 	}
-	return most, victim
+	return best
 }
 
 // isLastCopy reports whether at most one copy of an object exists already; planned ones do not count.
 func (p *plan) isLastCopy(object int) bool {
-	there := 0
+	existing := 0
 	for _, s := range p.holders[object] {
 		if !p.planned[copyKey{object, s.host}] {
-			there++
+			existing++
 		}
 	}
-	return there < 2
+	return existing < 2
 }
 
-// leastValuable returns what a host should drop first, -1 if it may drop nothing.
+// mayDrop reports whether a host holds an object already, and could drop it without the object being lost.
+func (p *plan) mayDrop(object, host int) bool {
+	if p.shareOf(object, host) == nil || p.planned[copyKey{object, host}] {
+		return false
+	}
+	return p.HasOrigin || !p.isLastCopy(object)
+}
+
+// leastValuable returns what a host should drop first, or noObject if it may drop nothing.
 func (p *plan) leastValuable(host int) (cost float64, victim int) {
-	cost, victim = math.Inf(1), -1
-	for v := range p.holders {
-		if p.shareOf(v, host) == nil || p.planned[copyKey{v, host}] || p.isLastCopy(v) && !p.HasOrigin {
+	cost = math.Inf(1)
+	victim = noObject
+	for object := range p.holders {
+		if !p.mayDrop(object, host) {
 			continue
 		}
-		if w := p.value(v, host); w < cost {
-			cost, victim = w, v
+		if value := p.value(object, host); value < cost {
+			cost = value
+			victim = object
 		}
 	}
 	return cost, victim

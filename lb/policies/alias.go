@@ -1,6 +1,9 @@
 package policies
 
-import "math/bits"
+import (
+	"math"
+	"math/bits"
+)
 
 // An aliasTable draws hosts with given probabilities in constant time: each of n equally likely slots belongs
 // to one host up to a limit, and to another beyond it (Walker, ACM TOMS 3(3), 1977; built as by Vose, IEEE
@@ -8,8 +11,8 @@ import "math/bits"
 type aliasTable []aliasSlot
 
 type aliasSlot struct {
-	limit         uint64 // of the slot's 2^64
-	below, beyond int32
+	limit         uint64 // divides the slot, whose width is 2^64
+	below, beyond int32  // the hosts on either side of the limit
 }
 
 // newAliasTable gives hosts[k] the share weights[k] of their sum, which must be positive. It overwrites
@@ -20,10 +23,10 @@ func newAliasTable(hosts []int32, weights []float64) aliasTable {
 		sum += w
 	}
 	t := make(aliasTable, len(hosts))
-	var small, large []int
+	var small, large []int // the hosts whose remaining weights are less than a slot, and the others
 	for k := range weights {
 		weights[k] *= float64(len(hosts)) / sum
-		t[k] = aliasSlot{^uint64(0), hosts[k], hosts[k]}
+		t[k] = aliasSlot{limit: math.MaxUint64, below: hosts[k], beyond: hosts[k]}
 		if weights[k] < 1 {
 			small = append(small, k)
 		} else {
@@ -31,13 +34,16 @@ func newAliasTable(hosts []int32, weights []float64) aliasTable {
 		}
 	}
 	for len(small) > 0 && len(large) > 0 {
-		s, l := small[len(small)-1], large[len(large)-1]
+		// A large host fills up the slot of a small one.
+		short := small[len(small)-1]
+		donor := large[len(large)-1]
 		small = small[:len(small)-1]
-		t[s].limit, t[s].beyond = uint64(weights[s]*(1<<63))<<1, hosts[l]
-		weights[l] -= 1 - weights[s]
-		if weights[l] < 1 {
+		t[short].limit = uint64(weights[short]*(1<<63)) << 1 // times 2^64, in two steps against overflow
+		t[short].beyond = hosts[donor]
+		weights[donor] -= 1 - weights[short]
+		if weights[donor] < 1 {
 			large = large[:len(large)-1]
-			small = append(small, l)
+			small = append(small, donor)
 		}
 	}
 	return t

@@ -9,21 +9,26 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
+// noHost stands in place of a host's index if there is no such host. lb.Snapshot.Self uses the same value.
+const noHost = -1
+
 // candidates are the hosts of a snapshot that may get a new connection.
 type candidates struct {
 	hosts []lb.Host
-	local int     // the local host, or -1 if it may not get a connection
+	local int     // the local host, or noHost if it may not get a connection
 	peers []int32 // the others, in the snapshot's order
 }
 
 func candidatesOf(s *lb.Snapshot) candidates {
-	c := candidates{hosts: s.Hosts, local: -1, peers: make([]int32, 0, len(s.Hosts))}
+	c := candidates{hosts: s.Hosts, local: noHost, peers: make([]int32, 0, len(s.Hosts))}
 	for i := range s.Hosts {
-		switch {
-		case !s.Hosts[i].Eligible():
-		case s.Hosts[i].IsLocal():
+		h := &s.Hosts[i]
+		if !h.Eligible() {
+			continue
+		}
+		if h.IsLocal() {
 			c.local = i
-		default:
+		} else {
 			c.peers = append(c.peers, int32(i))
 		}
 	}
@@ -31,21 +36,26 @@ func candidatesOf(s *lb.Snapshot) candidates {
 }
 
 // peersToDraw returns how many peers to draw if d hosts are to be compared. This host is one of
-// them, if it may serve. A d of 0 means 2, and maxD is the limit.
+// them, if it may serve.
 func (c *candidates) peersToDraw(d int) int {
-	if d <= 0 {
-		d = 2
-	}
-	d = min(d, maxD)
-	if c.local >= 0 {
+	d = effectiveD(d)
+	if c.local != noHost {
 		d--
 	}
 	return min(d, len(c.peers))
 }
 
-// choiceFor returns the choice for host i. A negative i means that there is no host.
+// effectiveD applies the default and the limit to a policy's field D.
+func effectiveD(d int) int {
+	if d <= 0 {
+		return defaultD
+	}
+	return min(d, maxD)
+}
+
+// choiceFor returns the choice for host i. With noHost, the connection is served locally.
 func choiceFor(i, self int) lb.Choice {
-	if i < 0 || i == self {
+	if i == noHost || i == self {
 		return lb.Choice{}
 	}
 	return lb.Choice{Action: lb.Redirect, Host: i}
@@ -55,10 +65,10 @@ func choiceFor(i, self int) lb.Choice {
 // margin connections above it, relative to weight, or is not eligible. Without a peer the connection is
 // served locally.
 func (c *candidates) localOr(best *lightest, margin int64) lb.Choice {
-	if best.host < 0 {
+	if best.host == noHost {
 		return lb.Choice{}
 	}
-	if c.local >= 0 && !best.beats(&c.hosts[c.local], margin) {
+	if c.local != noHost && !best.beats(&c.hosts[c.local], margin) {
 		return lb.Choice{}
 	}
 	return lb.Choice{Action: lb.Redirect, Host: best.host}
@@ -67,10 +77,10 @@ func (c *candidates) localOr(best *lightest, margin int64) lb.Choice {
 // localQuota returns how many of the next connections localOr would serve locally if best stays the lightest
 // peer.
 func (c *candidates) localQuota(best *lightest, margin int64) int {
-	if best.host < 0 {
+	if best.host == noHost {
 		return math.MaxInt32
 	}
-	if c.local < 0 {
+	if c.local == noHost {
 		return 0
 	}
 	local := &c.hosts[c.local]
@@ -81,7 +91,7 @@ func (c *candidates) localQuota(best *lightest, margin int64) int {
 
 // lightestPeer returns the lightest of all peers. d decides between equal ones.
 func (c *candidates) lightestPeer(d draws) lightest {
-	best := lightest{host: -1}
+	best := lightest{host: noHost}
 	for _, i := range c.peers {
 		best.offer(int(i), &c.hosts[i], &d)
 	}
@@ -92,9 +102,9 @@ func (c *candidates) lightestPeer(d draws) lightest {
 // includes the connection to be placed, as in IPVS's rule of the shortest expected delay
 // (ip_vs_sed.c). So an idle small host does not look as good as an idle large one.
 type lightest struct {
-	host         int // -1: none yet
+	host         int // noHost until the first offer
 	load, weight int64
-	ties         uint64
+	ties         uint64 // how many of the offered hosts are this light
 }
 
 // offer stores host i if it has less load than the stored one. Of k equal hosts each is
@@ -115,28 +125,33 @@ func (l *lightest) offerAll(list []int32, hosts []lb.Host, d *draws) {
 	}
 }
 
+// offerCount is offer with a count that the caller has read.
 func (l *lightest) offerCount(i int, conns int64, h *lb.Host, d *draws) {
-	load, weight := conns+1, int64(h.Weight)
+	load := conns + 1
+	weight := int64(h.Weight)
 	switch order := l.compare(load, weight); {
 	case order < 0:
 		*l = lightest{host: i, load: load, weight: weight, ties: 1}
 	case order == 0:
 		l.ties++
 		if d.below(l.ties) == 0 {
-			l.host, l.load, l.weight = i, load, weight
+			l.host = i
+			l.load = load
+			l.weight = weight
 		}
 	}
 }
 
+// isIdle reports whether the stored host has no load but the connection to be placed.
 func (l *lightest) isIdle() bool { return l.load == 1 }
 
 // compare compares a load with that of the stored host, both relative to weight. It is
 // negative if the load is less, and 0 if they are equal.
 func (l *lightest) compare(load, weight int64) int {
-	if l.host < 0 {
+	if l.host == noHost {
 		return -1
 	}
-	// load/weight against l.load/l.weight: at most 2^33 times 2^16, exact.
+	// Cross-multiplying is exact, and cannot overflow: a load has at most 33 bits, and a weight 16.
 	return cmp.Compare(load*l.weight, l.load*weight)
 }
 
@@ -161,7 +176,7 @@ func (d *draws) below(n uint64) uint64 {
 	return hi
 }
 
-// unitInterval turns a random number into one between 0 and 1, both excluded.
+// unitInterval turns a random number into one between 0 and 1, both excluded. It uses the 53 bits that a float64 holds.
 func unitInterval(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) }
 
 // subset draws k distinct numbers from 0 to n-1 and returns them in set; every

@@ -112,10 +112,10 @@ func TestBisectorThroughCorners(t *testing.T) {
 
 func TestSitesAroundACell(t *testing.T) {
 	space := newTorus(membersOf(snapshotOf(-1, 0)), 200, false).space.(*torus)
-	for _, r := range []int{5, space.m / 2} {
+	for _, r := range []int{5, space.side / 2} {
 		near := func(a, b uint32) bool {
-			d := (space.column(a) - space.column(b) + space.m) % space.m
-			return min(d, space.m-d) <= r
+			d := (space.column(a) - space.column(b) + space.side) % space.side
+			return min(d, space.side-d) <= r
 		}
 		for _, at := range space.sites {
 			want, got := make([]byte, len(space.sites)), make([]byte, len(space.sites))

@@ -63,13 +63,13 @@ const (
 	ToAny
 )
 
-// regions knows which host owns a point of a space.
+// regions knows which host owns a point of a space. A site is one of the places that a host has there.
 type regions struct {
 	space interface {
 		nearest(p uint64) int // the site that owns a point
 	}
-	owner []int32  // by site
-	size  []uint64 // by site: its region's size, of 2^64; nil if not needed
+	owner []int32  // each site's host
+	size  []uint64 // the size of each site's region, where the whole space has 2^64; nil if not needed
 }
 
 // Build implements [lb.Policy].
@@ -78,20 +78,21 @@ func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 	for i := range m {
 		m[i].weight = 1 // places do not depend on the weight
 	}
-	d := p.D
-	if d <= 0 {
-		d = 2
-	}
 	return &geometric{
-		regions: p.cached.get(m, p.regions), hosts: s.Hosts,
-		d: min(d, maxD), ties: p.Ties, by: p.By, self: s.Self(),
+		regions: p.cached.get(m, p.regions),
+		hosts:   s.Hosts,
+		d:       effectiveD(p.D),
+		ties:    p.Ties,
+		by:      p.By,
+		self:    s.Self(),
 	}
 }
 
 func (p *Geometric) regions(m members) regions {
 	points := min(max(p.Points, 1), maxPoints)
 	if p.Space == OnTorus {
-		return newTorus(m, points, p.Ties <= ToLarger)
+		needsSizes := p.Ties == ToSmaller || p.Ties == ToLarger
+		return newTorus(m, points, needsSizes)
 	}
 	return newRing(m, points).regions()
 }
@@ -118,32 +119,37 @@ type geometric struct {
 
 func (p *geometric) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	var buf [maxD]int32
-	d, best, at := draws(f.Conn^1), lightest{host: -1}, int32(0) // ^1 for other numbers than the points' draws
 	sites := p.sites(f, &buf)
-	var counts [maxD]int64 // see lightest.offerAll
+	var counts [maxD]int64 // all are read before any is compared, so that their cache misses overlap
 	for k, site := range sites {
 		counts[k] = p.hosts[p.owner[site]].Estimate()
 	}
+	d := draws(f.Conn ^ 1) // ties need other numbers than those that drew the points
+	best := lightest{host: noHost}
+	var bestSite int32
 	for k, site := range sites {
 		i := int(p.owner[site])
-		load, weight := counts[k]+1, int64(p.hosts[i].Weight)
+		load := counts[k] + 1
+		weight := int64(p.hosts[i].Weight)
 		switch order := best.compare(load, weight); {
 		case order < 0:
-			best, at = lightest{host: i, load: load, weight: weight, ties: 1}, site
-		case order == 0 && p.winsTie(site, at, &best, &d):
-			best.host, at = i, site
+			best = lightest{host: i, load: load, weight: weight, ties: 1}
+			bestSite = site
+		case order == 0 && p.winsTie(site, bestSite, &best, &d):
+			best.host = i
+			bestSite = site
 		}
 	}
 	return choiceFor(best.host, p.self)
 }
 
-// winsTie decides a tie between a site and the one before.
-func (p *geometric) winsTie(site, before int32, best *lightest, d *draws) bool {
+// winsTie decides a tie between a site and the best one so far.
+func (p *geometric) winsTie(site, bestSite int32, best *lightest, d *draws) bool {
 	switch p.ties {
 	case ToSmaller:
-		return p.size[site] < p.size[before]
+		return p.size[site] < p.size[bestSite]
 	case ToLarger:
-		return p.size[site] > p.size[before]
+		return p.size[site] > p.size[bestSite]
 	case ToLeft:
 		return false
 	}
@@ -159,7 +165,8 @@ func (p *geometric) sites(f lb.Flow, buf *[maxD]int32) []int32 {
 	}
 	d := draws(p.by.hash(f))
 	for i := range p.d {
-		sites = p.appendNew(sites, int32(p.space.nearest(p.point(i, d.next()))))
+		site := p.space.nearest(p.point(i, d.next()))
+		sites = p.appendNew(sites, int32(site))
 	}
 	return sites
 }
@@ -169,11 +176,12 @@ func (p *geometric) point(i int, x uint64) uint64 {
 	if p.ties != ToLeft {
 		return x
 	}
-	part := ^uint64(0) / uint64(p.d)
-	in, _ := bits.Mul64(x, part)
-	return uint64(i)*part + in
+	partSize := ^uint64(0) / uint64(p.d)
+	offset, _ := bits.Mul64(x, partSize)
+	return uint64(i)*partSize + offset
 }
 
+// appendNew appends a site, unless the list has one of the same host.
 func (p *geometric) appendNew(sites []int32, site int32) []int32 {
 	for _, s := range sites {
 		if p.owner[s] == p.owner[site] {

@@ -41,7 +41,7 @@ type hashPicker struct {
 }
 
 type keyTable interface {
-	// lookup returns the host of a key, -1 if there are no hosts.
+	// lookup returns the host of a key, or noHost if there are no hosts.
 	lookup(key uint64) int
 }
 

@@ -32,7 +32,12 @@ type Holders struct {
 // Build implements [lb.Policy].
 func (p Holders) Build(s *lb.Snapshot) lb.Picker {
 	amongHolders := func(s *lb.Snapshot) lb.Picker { return &bestHolder{p.Load.build(s)} }
-	return &holders{best: withSpillover(s, amongHolders), fallback: p.Fallback.Build(s), hosts: s.Hosts, self: s.Self()}
+	return &holders{
+		best:     withSpillover(s, amongHolders),
+		fallback: p.Fallback.Build(s),
+		hosts:    s.Hosts,
+		self:     s.Self(),
+	}
 }
 
 // Validate returns an error if Fallback is nil.
@@ -56,11 +61,13 @@ func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if c := p.best.Pick(f, now); c.Action != lb.Refuse {
 		return c
 	}
-	c, at := p.fallback.Pick(f, now), p.self
+	c := p.fallback.Pick(f, now)
+	host := p.self
 	if c.Action == lb.Redirect {
-		at = c.Host
+		host = c.Host
 	}
-	c.Fetch = c.Action != lb.Refuse && at >= 0 && at < len(p.hosts) && !hasObject(&p.hosts[at], f.Object)
+	isInSnapshot := 0 <= host && host < len(p.hosts)
+	c.Fetch = c.Action != lb.Refuse && isInSnapshot && !hasObject(&p.hosts[host], f.Object)
 	return c
 }
 
@@ -73,7 +80,7 @@ func (p *bestHolder) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 
 func (p *bestHolder) canServe(host int, f lb.Flow) bool { return p.score(host, f.Object) < noRoom }
 
-// score returns the load factor for hosts that hold the object.
+// score is that of ResourceLoad for a host that holds the object, and infinite for any other.
 func (p *bestHolder) score(i int, object uint64) float64 {
 	if !hasObject(&p.hosts[i], object) {
 		return math.Inf(1)

@@ -48,14 +48,20 @@ type LeastConnections struct {
 func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker { return withSpillover(s, p.build) }
 
 func (p LeastConnections) build(s *lb.Snapshot) lb.Picker {
-	l := &leastConnections{fallback: PowerOfD{}.build(s), watch: s.Watch, maxAge: p.MaxAge, margin: marginFor(p.Gain, 1)}
+	l := &leastConnections{
+		fallback: PowerOfD{}.build(s),
+		watch:    s.Watch,
+		maxAge:   p.MaxAge,
+		margin:   marginFor(p.Gain, 1),
+	}
 	for _, i := range l.fallback.peers {
 		if h := &s.Hosts[i]; h.Notice != nil || h.Age <= p.MaxAge {
 			l.watched = append(l.watched, i)
 		}
 	}
-	if i := l.fallback.local; i >= 0 && !p.IgnoreWaiting && s.Hosts[i].Waiting != (lb.Gauge{}) {
-		l.queued = &s.Hosts[i]
+	local := l.fallback.local
+	if local != noHost && !p.IgnoreWaiting && s.Hosts[local].Waiting != (lb.Gauge{}) {
+		l.queued = &s.Hosts[local]
 	}
 	l.lastPick.Store(math.MinInt64)
 	return l
@@ -65,9 +71,9 @@ type leastConnections struct {
 	fallback *powerOfD // chooses by old counts
 	watched  []int32   // the peers whose counts may be fresh
 	queued   *lb.Host  // the local host, or nil if queues are not compared
-	watch    func()
+	watch    func()    // the snapshot's Watch
 	maxAge   time.Duration
-	margin   int64
+	margin   int64        // how many more connections than a peer this host may have, and still serve
 	lastPick atomic.Int64 // the time of the last choice
 }
 
@@ -79,9 +85,10 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if p.watch != nil {
 		p.watch()
 	}
-	inBurst := p.lastPick.Swap(int64(now)) > int64(now-burstGap)
+	previousPick := time.Duration(p.lastPick.Swap(int64(now)))
+	inBurst := previousPick > now-burstGap
 	d := draws(f.Conn)
-	if host, _ := p.findRelief(&d); host >= 0 {
+	if host, _ := p.findRelief(&d); host != noHost {
 		return lb.Choice{Action: lb.Redirect, Host: host}
 	}
 	limit := queueLimitOf(p.queued)
@@ -89,14 +96,15 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	switch {
 	case !fresh:
 		return p.fallback.Pick(f, now)
-	case best.host < 0:
+	case best.host == noHost:
 		return lb.Choice{}
 	}
 	p.offerUnwatched(&best, limit, &d)
-	if p.fallback.local < 0 {
+	if p.fallback.local == noHost {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
-	own, margin := p.fallback.hosts[p.fallback.local].Estimate(), p.margin
+	own := p.fallback.hosts[p.fallback.local].Estimate()
+	margin := p.margin
 	switch {
 	case own == 0 && !best.isIdle():
 		return lb.Choice{}
@@ -104,10 +112,10 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	if pushed {
-		margin += noticestep.At(own) - 1
-	}
-	if pushed && inBurst {
-		margin++
+		margin += noticestep.At(own) - 1 // a busy peer pushes its count only in steps
+		if inBurst {
+			margin++
+		}
 	}
 	return p.fallback.localOr(&best, margin)
 }
@@ -120,30 +128,35 @@ func queueLimitOf(h *lb.Host) queueLimit {
 	if h == nil {
 		return queueLimit{}
 	}
-	return queueLimit{queuerule.Limit(int64(h.Waiting.Load())), int64(h.Weight)}
+	return queueLimit{waiting: queuerule.Limit(int64(h.Waiting.Load())), weight: int64(h.Weight)}
 }
 
 func (l queueLimit) isExceeded(waiting int64, weight uint16) bool {
 	return waiting*l.weight > l.waiting*int64(weight)
 }
 
-// findRelief returns the peer that the first rule chooses, or -1. room is how many of the next connections that rule
-// leaves here, even if all of them wait.
+// findRelief returns the peer that should relieve this host's longer queue, or noHost. This is rule 1 of
+// [LeastConnections]. room is how many of the next connections the rule leaves here, even if all of them wait.
 func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
-	best, room := lightest{host: -1}, int64(math.MaxInt32)
+	best := lightest{host: noHost}
+	room = math.MaxInt32
 	if p.queued == nil {
 		return best.host, room
 	}
-	own := queuerule.Load{Conns: p.queued.Estimate(), Waiting: int64(p.queued.Waiting.Load()) - p.margin, Weight: int64(p.queued.Weight)}
+	own := queuerule.Load{
+		Conns:   p.queued.Estimate(),
+		Waiting: int64(p.queued.Waiting.Load()) - p.margin,
+		Weight:  int64(p.queued.Weight),
+	}
 	for _, i := range p.watched {
 		h := &p.fallback.hosts[i]
 		if _, pushed := h.FreshConns(); !pushed && h.Age > 0 {
 			continue
 		}
 		peer := queuerule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
-		missing := queuerule.RoomBeforeRelief(own, peer)
-		room = min(room, missing)
-		if missing == 0 {
+		untilRelief := queuerule.RoomBeforeRelief(own, peer)
+		room = min(room, untilRelief)
+		if untilRelief == 0 {
 			best.offerCount(int(i), peer.Waiting, h, d)
 		}
 	}
@@ -153,7 +166,8 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 // lightestFresh returns the lightest of the peers whose counts are fresh and whose queues are within the limit. It also
 // reports whether any peer's count is fresh, and whether any was pushed.
 func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest, anyFresh, anyPushed bool) {
-	idle, busy := lightest{host: -1}, lightest{host: -1}
+	idle := lightest{host: noHost}
+	busy := lightest{host: noHost}
 	for _, i := range p.watched {
 		h := &p.fallback.hosts[i]
 		conns, pushed := h.FreshConns()
@@ -163,16 +177,19 @@ func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest
 		if !pushed {
 			conns = h.Estimate()
 		}
-		anyFresh, anyPushed = true, anyPushed || pushed
-		switch {
-		case (pushed || h.Age == 0) && limit.isExceeded(int64(h.Waiting.Load()), h.Weight):
-		case conns == 0:
+		anyFresh = true
+		anyPushed = anyPushed || pushed
+		knowsQueue := pushed || h.Age == 0
+		if knowsQueue && limit.isExceeded(int64(h.Waiting.Load()), h.Weight) {
+			continue
+		}
+		if conns == 0 {
 			idle.offerCount(int(i), conns, h, d)
-		default:
+		} else {
 			busy.offerCount(int(i), conns, h, d)
 		}
 	}
-	if idle.host >= 0 {
+	if idle.host != noHost {
 		return idle, anyFresh, anyPushed
 	}
 	return busy, anyFresh, anyPushed
@@ -184,12 +201,17 @@ func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest
 func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, d *draws) {
 	i := p.fallback.peers[d.below(uint64(len(p.fallback.peers)))]
 	h := &p.fallback.hosts[i]
-	if _, pushed := h.FreshConns(); pushed || h.Age <= p.maxAge || best.load <= 2*defaultGain {
+	_, pushed := h.FreshConns()
+	isFresh := pushed || h.Age <= p.maxAge
+	bestIsNearlyIdle := best.load <= 2*defaultGain
+	if isFresh || bestIsNearlyIdle {
 		return
 	}
-	conns, allowance := h.Estimate(), int64(defaultGain)
+	conns := h.Estimate()
+	allowance := int64(defaultGain) // for what the peer may have got since its report
 	if h.Notice == nil {
-		if limit.isExceeded(conns, h.Weight) { // its queue is unknown, and after a reload all its connections are in it
+		// The peer's queue is unknown. At worst, as after a reload, all its connections are waiting.
+		if limit.isExceeded(conns, h.Weight) {
 			return
 		}
 		allowance += int64(h.Conns)
@@ -202,14 +224,16 @@ func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, d *d
 // LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that
 // watch this host see that room, too, and will use it.
 func (p *leastConnections) LocalQuota() int {
-	best, _, pushed := p.lightestFresh(queueLimit{}, new(draws)) // the limit grows with the next connections
-	if best.host < 0 {
+	// No peer is left out for its queue, since this host's own queue may grow with the next connections.
+	best, _, pushed := p.lightestFresh(queueLimit{}, new(draws))
+	if best.host == noHost {
 		return p.fallback.LocalQuota()
 	}
-	if p.fallback.local < 0 {
+	if p.fallback.local == noHost {
 		return 0
 	}
-	room, own := p.fallback.localQuota(&best, p.margin), p.fallback.hosts[p.fallback.local].Estimate()
+	room := p.fallback.localQuota(&best, p.margin)
+	own := p.fallback.hosts[p.fallback.local].Estimate()
 	switch {
 	case best.isIdle():
 		room = min(room, int(max(p.margin+1-own, 0)))

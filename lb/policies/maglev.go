@@ -37,14 +37,15 @@ func (p *Maglev) Build(s *lb.Snapshot) lb.Picker {
 	table := p.cached.get(membersOf(s), func(m members) maglev {
 		return newMaglev(m, p.Size)
 	})
-	return &hashPicker{table, p.By, s.Self()}
+	return &hashPicker{table: table, by: p.By, self: s.Self()}
 }
 
-type maglev []int32 // the hosts
+// A maglev is the lookup table. Each entry is a host's index.
+type maglev []int32
 
 func (t maglev) lookup(key uint64) int {
 	if len(t) == 0 {
-		return -1
+		return noHost
 	}
 	return int(t[scramble(key)%uint64(len(t))])
 }
@@ -60,7 +61,11 @@ func newMaglev(m members, size int) maglev {
 	perms := make([]permutation, len(m))
 	for k, h := range m {
 		n := numbers(h.id)
-		perms[k] = permutation{offset: n.below(uint64(size)), skip: 1 + n.below(uint64(size)-1), weight: h.weight}
+		perms[k] = permutation{
+			offset: n.below(uint64(size)),
+			skip:   1 + n.below(uint64(size)-1),
+			weight: h.weight,
+		}
 	}
 	table := populate(perms, uint64(size))
 	for i, k := range table {
@@ -74,19 +79,21 @@ func newMaglev(m members, size int) maglev {
 type permutation struct {
 	offset, skip uint64
 	weight       uint16
-	credit       int64 // a host has a turn when it has saved the greatest weight
+	credit       int64 // grows by weight in each round; a turn costs the greatest weight of all hosts
 }
 
-// populate is the paper's procedure of that name, with turns by weight.
+// populate is the paper's procedure of that name, with turns by weight. The entries of its result are indexes of perms.
 func populate(perms []permutation, size uint64) maglev {
-	table, maxWeight := make(maglev, size), int64(0)
+	table := make(maglev, size)
+	maxWeight := int64(0)
 	for i := range table {
-		table[i] = -1
+		table[i] = noHost
 	}
 	for k := range perms {
 		maxWeight = max(maxWeight, int64(perms[k].weight))
 	}
-	for filled := uint64(0); ; {
+	var filled uint64
+	for {
 		for k := range perms {
 			p := &perms[k]
 			p.credit += int64(p.weight)
@@ -105,7 +112,7 @@ func populate(perms []permutation, size uint64) maglev {
 
 // nextFree advances to the next free entry.
 func (p *permutation) nextFree(table maglev) uint64 {
-	for table[p.offset] >= 0 {
+	for table[p.offset] != noHost {
 		p.offset += p.skip
 		if p.offset >= uint64(len(table)) {
 			p.offset -= uint64(len(table))

@@ -22,7 +22,7 @@ func membersOf(s *lb.Snapshot) members {
 	for i := range s.Hosts {
 		h := &s.Hosts[i]
 		if h.Eligible() {
-			m = append(m, member{h.ID, h.Weight, int32(i)})
+			m = append(m, member{id: h.ID, weight: h.Weight, host: int32(i)})
 		}
 	}
 	return m
@@ -41,7 +41,9 @@ func (c *cache[T]) get(from members, build func(members) T) T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.valid || !slices.Equal(c.from, from) {
-		c.from, c.built, c.valid = from, build(from), true
+		c.built = build(from)
+		c.from = from
+		c.valid = true
 	}
 	return c.built
 }

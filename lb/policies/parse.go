@@ -22,12 +22,14 @@ var policies = []struct {
 	{"least-connections", func(p *params) lb.Policy {
 		p.takesPrice = true
 		return LeastConnections{
-			Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour), IgnoreWaiting: p.enum("waiting", "use", "ignore") == 1,
+			Gain:          gainParam(p, 1),
+			MaxAge:        p.duration("max-age", 0, 0, 24*time.Hour),
+			IgnoreWaiting: p.ignores("waiting"),
 		}
 	}},
 	{"power-of-d", func(p *params) lb.Policy {
 		p.takesPrice = true
-		return PowerOfD{D: p.integer("d", 2, 1, maxD), Gain: gainParam(p, defaultGain)}
+		return PowerOfD{D: p.integer("d", defaultD, 1, maxD), Gain: gainParam(p, defaultGain)}
 	}},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
@@ -37,9 +39,11 @@ var policies = []struct {
 	}},
 	{"geometric", func(p *params) lb.Policy {
 		return &Geometric{
-			Space: Space(p.enum("space", "ring", "torus")), D: p.integer("d", 2, 1, maxD),
+			Space:  Space(p.enum("space", "ring", "torus")),
+			D:      p.integer("d", defaultD, 1, maxD),
 			Ties:   Ties(p.enum("ties", "smaller", "larger", "left", "any")),
-			Points: p.integer("points", 1, 1, maxPoints), By: keyParam(p),
+			Points: p.integer("points", 1, 1, maxPoints),
+			By:     keyParam(p),
 		}
 	}},
 	{"resource", resourceLoadOf},
@@ -55,11 +59,10 @@ func resourceLoadOf(p *params) lb.Policy {
 		},
 		DemandAt: uint16(p.integer("at", 0, 0, math.MaxUint16)),
 		Headroom: share("headroom"),
-		D:        p.integer("d", 2, AllHosts, maxD),
+		D:        p.integer("d", defaultD, AllHosts, maxD),
 	}
-	if p.enum("full", "serve", "refuse") == 1 {
-		r.WhenFull = lb.Refuse
-	}
+	actions := [...]lb.Action{lb.Serve, lb.Refuse}
+	r.WhenFull = actions[p.enum("full", "serve", "refuse")]
 	return r
 }
 
@@ -96,14 +99,15 @@ func Parse(spec string) (lb.Policy, error) {
 	return nil, fmt.Errorf("no policy %q: there are %s", name, strings.Join(Names(), ", "))
 }
 
-func build(name, list string, from func(*params) lb.Policy) (lb.Policy, error) {
+func build(name, list string, newPolicy func(*params) lb.Policy) (lb.Policy, error) {
 	p := params{given: map[string]string{}}
 	p.split(list)
-	policy := from(&p)
+	policy := newPolicy(&p)
 	if window := p.duration("slow-start", 0, 0, 24*time.Hour); window > 0 {
-		policy = &SlowStart{Policy: policy, WarmPolicy: from(&params{given: p.given}), Window: window}
+		warm := newPolicy(&params{given: p.given}) // with params of its own, so that the usage is not recorded twice
+		policy = &SlowStart{Policy: policy, WarmPolicy: warm, Window: window}
 	}
-	if p.takesPrice && p.enum("price", "use", "ignore") == 1 {
+	if p.takesPrice && p.ignores("price") {
 		policy = IgnorePrice{policy}
 	}
 	for _, key := range slices.Sorted(maps.Keys(p.given)) {
@@ -120,9 +124,9 @@ func build(name, list string, from func(*params) lb.Policy) (lb.Policy, error) {
 // params gives a policy its parameters and records what is wrong with them.
 type params struct {
 	given   map[string]string
-	known   []string
-	usage   []string
-	problem string // the first
+	known   []string // the keys that the policy has asked for
+	usage   []string // a description of each known key
+	problem string   // the first mistake that was found
 
 	takesPrice bool // the policy heeds prices, and so has the parameter price
 }
@@ -164,7 +168,8 @@ func (p *params) float(key string, def, lo, hi float64) float64 {
 		return def
 	}
 	x, err := strconv.ParseFloat(value, 64)
-	if err != nil || !(x >= lo && x <= hi) {
+	inRange := lo <= x && x <= hi // false for NaN
+	if err != nil || !inRange {
 		p.fail("%s=%s is not a number from %g to %g", key, value, lo, hi)
 		return def
 	}
@@ -199,6 +204,9 @@ func (p *params) enum(key string, words ...string) int {
 	}
 	return i
 }
+
+// ignores reports whether the parameter key is "ignore". Its default is "use".
+func (p *params) ignores(key string) bool { return p.enum(key, "use", "ignore") == 1 }
 
 // lookup returns the text of the parameter key, and records its usage.
 func (p *params) lookup(key, usage string) (value string, given bool) {

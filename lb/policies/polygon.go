@@ -18,6 +18,7 @@ func square() polygon {
 
 // clip returns the part of p that is nearer to the site than to another one at q.
 func (p polygon) clip(q vector) polygon {
+	// beyond is positive on q's side of the bisector between the two sites, and negative on this site's side.
 	beyond := func(v vector) float64 { return v.x*q.x + v.y*q.y - (q.x*q.x+q.y*q.y)/2 }
 	if !slices.ContainsFunc(p, func(v vector) bool { return beyond(v) > 0 }) {
 		return p
@@ -25,12 +26,14 @@ func (p polygon) clip(q vector) polygon {
 	var out polygon
 	for i, v := range p {
 		w := p[(i+1)%len(p)]
-		b, c := beyond(v), beyond(w)
-		if b <= 0 {
+		vBeyond, wBeyond := beyond(v), beyond(w)
+		if vBeyond <= 0 {
 			out = append(out, v)
 		}
-		if b < 0 && c > 0 || b > 0 && c < 0 {
-			at := b / (b - c)
+		leaves := vBeyond < 0 && wBeyond > 0
+		enters := vBeyond > 0 && wBeyond < 0
+		if leaves || enters { // the edge from v to w crosses the bisector
+			at := vBeyond / (vBeyond - wBeyond)
 			out = append(out, vector{v.x + at*(w.x-v.x), v.y + at*(w.y-v.y)})
 		}
 	}
@@ -46,6 +49,7 @@ func (p polygon) reach() float64 {
 	return far
 }
 
+// area uses the shoelace formula.
 func (p polygon) area() float64 {
 	sum := 0.0
 	for i, v := range p {

@@ -37,7 +37,10 @@ type PowerOfD struct {
 // pick needs no memory beyond its stack. More than eight choices would hardly help.
 const maxD = 8
 
-const defaultGain = 2
+const (
+	defaultD    = 2
+	defaultGain = 2
+)
 
 // Build implements [lb.Policy].
 func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker {
@@ -46,19 +49,25 @@ func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker {
 
 func (p PowerOfD) build(s *lb.Snapshot) *powerOfD {
 	c := candidatesOf(s)
-	return &powerOfD{c, c.peersToDraw(p.D), marginFor(p.Gain, defaultGain), c.lightestPeer(0).host}
+	return &powerOfD{
+		candidates: c,
+		draw:       c.peersToDraw(p.D),
+		margin:     marginFor(p.Gain, defaultGain),
+		least:      c.lightestPeer(draws(0)).host,
+	}
 }
 
 type powerOfD struct {
 	candidates
-	draw   int
-	margin int64
-	least  int // the peer that was the lightest when the snapshot was made; -1 without a peer
+	draw   int   // how many peers a pick draws
+	margin int64 // how many more connections than a peer this host may have, and still serve
+	least  int   // the peer that was the lightest when the snapshot was made, or noHost
 }
 
 func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	var set [maxD]int32
-	d, best := draws(f.Conn), lightest{host: -1}
+	d := draws(f.Conn)
+	best := lightest{host: noHost}
 	drawn := d.subset(p.draw, len(p.peers), &set)
 	for n, k := range drawn {
 		drawn[n] = p.peers[k]
@@ -70,8 +79,8 @@ func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 // LocalQuota implements [lb.QuotaPicker]. Any peer may be drawn, so it compares with the lightest one. Another
 // one may be lighter by now, but only by connections that have ended since the snapshot.
 func (p *powerOfD) LocalQuota() int {
-	best := lightest{host: -1}
-	if p.least >= 0 {
+	best := lightest{host: noHost}
+	if p.least != noHost {
 		best.offer(p.least, &p.hosts[p.least], new(draws))
 	}
 	return p.localQuota(&best, p.margin)

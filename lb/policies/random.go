@@ -20,7 +20,7 @@ func (Random) Build(s *lb.Snapshot) lb.Picker {
 	for k, i := range all {
 		weights[k] = float64(s.Hosts[i].Weight)
 	}
-	return &random{newAliasTable(all, weights), s.Self()}
+	return &random{hosts: newAliasTable(all, weights), self: s.Self()}
 }
 
 type random struct {

@@ -30,31 +30,34 @@ func (p Rendezvous) Build(s *lb.Snapshot) lb.Picker {
 	r := &rendezvous{equalWeights: true}
 	for _, h := range m {
 		n := numbers(h.id)
-		r.hosts = append(r.hosts, rendezvousHost{n.next(), 1 / float64(h.weight), int(h.host)})
+		r.hosts = append(r.hosts, rendezvousHost{seed: n.next(), inverseWeight: 1 / float64(h.weight), host: int(h.host)})
 		r.equalWeights = r.equalWeights && h.weight == m[0].weight
 	}
-	return &hashPicker{r, p.By, s.Self()}
+	return &hashPicker{table: r, by: p.By, self: s.Self()}
 }
 
 type rendezvous struct {
 	hosts        []rendezvousHost
-	equalWeights bool // all weights are equal
+	equalWeights bool
 }
 
 type rendezvousHost struct {
-	seed    uint64
-	inverse float64 // of the weight
-	host    int
+	seed          uint64
+	inverseWeight float64
+	host          int
 }
 
 func (r *rendezvous) lookup(key uint64) int {
 	if !r.equalWeights {
 		return r.lookupWeighted(key)
 	}
-	best, host := uint64(0), -1
+	best := uint64(0)
+	host := noHost
 	for i := range r.hosts {
-		if score := scramble(key ^ r.hosts[i].seed); host < 0 || score > best {
-			best, host = score, r.hosts[i].host
+		score := scramble(key ^ r.hosts[i].seed)
+		if host == noHost || score > best {
+			best = score
+			host = r.hosts[i].host
 		}
 	}
 	return host
@@ -63,11 +66,15 @@ func (r *rendezvous) lookup(key uint64) int {
 // lookupWeighted picks a host by weight: -ln(u)/w, where u is uniform, is the time until an event
 // that happens at rate w, so host i is first with probability w_i / sum.
 func (r *rendezvous) lookupWeighted(key uint64) int {
-	first, host := math.Inf(1), -1
+	first := math.Inf(1)
+	host := noHost
 	for i := range r.hosts {
 		h := &r.hosts[i]
-		if t := -math.Log(unitInterval(scramble(key^h.seed))) * h.inverse; t < first {
-			first, host = t, h.host
+		u := unitInterval(scramble(key ^ h.seed))
+		t := -math.Log(u) * h.inverseWeight
+		if t < first {
+			first = t
+			host = h.host
 		}
 	}
 	return host

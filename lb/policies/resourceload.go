@@ -2,7 +2,6 @@ package policies
 
 import (
 	"math"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -50,7 +49,7 @@ const AllHosts = -1
 // defaultDemand is so small that the most used resource decides.
 const defaultDemand = 0.001
 
-// numResources is the number of resources.
+// numResources is the number of fields in lb.Resources.
 const numResources = 4
 
 func resourceArray(r lb.Resources) [numResources]float64 {
@@ -102,29 +101,39 @@ func (p ResourceLoad) build(s *lb.Snapshot) *resourceLoad {
 
 // room returns how many more connections fit on a host, according to its report.
 func (p ResourceLoad) room(h *lb.Host, average [numResources]float64, namedAverage map[string]float64) float64 {
-	demand, scale, least := resourceArray(p.Demand), 1.0, math.Inf(1)
+	demand := resourceArray(p.Demand)
+	scale := 1.0
+	least := math.Inf(1)
 	if p.DemandAt > 0 && h.Weight > 0 {
 		scale = float64(p.DemandAt) / float64(h.Weight)
 	}
+	// limit lowers least to the room that one resource leaves.
 	limit := func(used, average, demand float64) {
 		if used < 0 {
 			used = average
 		}
 		if demand > 0 {
-			least = min(least, (1-used-float64(p.Headroom))/(demand*scale))
+			free := 1 - used - float64(p.Headroom)
+			least = min(least, free/(demand*scale))
 		}
 	}
 	for k, used := range resourceArray(h.Load) {
 		limit(used, average[k], demand[k])
 	}
 	for name, demand := range p.NamedDemand {
-		used := -1.0
-		if i := slices.IndexFunc(h.NamedResources, func(r lb.NamedResource) bool { return r.Name == name }); i >= 0 {
-			used = float64(h.NamedResources[i].Used)
-		}
-		limit(used, namedAverage[name], float64(demand))
+		limit(namedUse(h, name), namedAverage[name], float64(demand))
 	}
 	return least
+}
+
+// namedUse returns the used share of a host's named resource. It is negative if the share is unknown.
+func namedUse(h *lb.Host, name string) float64 {
+	for _, r := range h.NamedResources {
+		if r.Name == name {
+			return float64(r.Used)
+		}
+	}
+	return -1
 }
 
 // averageUse returns the mean of each resource over the eligible hosts that report it, or 0
@@ -134,7 +143,8 @@ func averageUse(s *lb.Snapshot) (mean [numResources]float64) {
 	for _, i := range eligibleHosts(s) {
 		for k, used := range resourceArray(s.Hosts[i].Load) {
 			if used >= 0 {
-				mean[k], reporting[k] = mean[k]+used, reporting[k]+1
+				mean[k] += used
+				reporting[k]++
 			}
 		}
 	}
@@ -146,7 +156,8 @@ func averageUse(s *lb.Snapshot) (mean [numResources]float64) {
 
 // averageNamedUse is averageUse for the named resources.
 func averageNamedUse(s *lb.Snapshot) map[string]float64 {
-	mean, reporting := map[string]float64{}, map[string]float64{}
+	mean := map[string]float64{}
+	reporting := map[string]float64{}
 	for _, i := range eligibleHosts(s) {
 		for _, r := range s.Hosts[i].NamedResources {
 			if r.Used >= 0 {
@@ -160,25 +171,25 @@ func averageNamedUse(s *lb.Snapshot) map[string]float64 {
 
 type resourceLoad struct {
 	candidates
-	room []float64 // by host
-	draw int
+	room []float64 // how many more connections fit on each host, according to its report
+	draw int       // how many peers a pick draws, or AllHosts
 }
 
 func (p *resourceLoad) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	if p.local < 0 && len(p.peers) == 0 {
+	if p.local == noHost && len(p.peers) == 0 {
 		return lb.Choice{}
 	}
-	i := p.lowestScore(f, p.draw, noRoom, p)
-	if i < 0 && p.draw >= 0 {
+	host := p.lowestScore(f, p.draw, noRoom, p)
+	if host == noHost && p.draw != AllHosts {
 		f.Conn = ^f.Conn // with the same draws, ties would be biased
-		i = p.lowestScore(f, AllHosts, noRoom, p)
+		host = p.lowestScore(f, AllHosts, noRoom, p)
 	}
-	return p.choiceOrRefusal(i)
+	return p.choiceOrRefusal(host)
 }
 
 // choiceOrRefusal returns the choice for the result of lowestScore.
 func (p *resourceLoad) choiceOrRefusal(host int) lb.Choice {
-	if host < 0 {
+	if host == noHost {
 		return lb.Choice{Action: lb.Refuse}
 	}
 	return choiceFor(host, p.local)
@@ -190,7 +201,7 @@ func (p *resourceLoad) canServe(host int, f lb.Flow) bool { return p.score(host,
 // is 1.
 const noRoom = -1
 
-// score is lower if more connections still fit.
+// score is the negated number of connections that still fit on a host.
 func (p *resourceLoad) score(i int, _ uint64) float64 {
 	return float64(max(p.hosts[i].LiveDelta(), 0)) - p.room[i]
 }

@@ -9,16 +9,13 @@ import (
 // maxPoints limits the points of a host: more would not improve the balance noticeably.
 const maxPoints = 10_000
 
-// ring is the circle of consistent hashing (Karger and others, STOC 1997). It has 2^64 places,
-// and its points are sorted by place. Since points are spread
-// evenly, a key's successor is found by its high bits: the buckets divide the circle
-// evenly, and first has the first point in or after each, and finally the number of points.
-// There are at least as many buckets as points. Four times as many save most keys a second
-// look, as long as they fit a cache (2^16 of them take 256 KiB).
+// ring is the circle of consistent hashing (Karger and others, STOC 1997). It has 2^64 places, and is divided into
+// equal buckets. Since points are spread evenly, the search for a key's successor is short if it begins at the key's
+// bucket.
 type ring struct {
-	points []point
-	first  []int32
-	shift  int
+	points []point // sorted by place
+	first  []int32 // the index of the first point in or after each bucket, and finally the number of points
+	shift  int     // a place that is shifted right by this many bits is its bucket
 }
 
 type point struct {
@@ -31,7 +28,7 @@ func newRing(m members, points int) *ring {
 	for _, h := range m {
 		n := numbers(h.id)
 		for range points {
-			r.points = append(r.points, point{n.next(), h.host})
+			r.points = append(r.points, point{place: n.next(), owner: h.host})
 		}
 	}
 	r.index()
@@ -40,24 +37,32 @@ func newRing(m members, points int) *ring {
 
 // index sorts the points into buckets, and within each bucket.
 func (r *ring) index() {
-	width := bits.Len(uint(len(r.points)))
-	width = max(width, min(width+2, 16))
-	r.shift = 64 - width
-	r.first = make([]int32, 1<<width+1)
-	for i := range r.points {
-		r.first[r.points[i].place>>r.shift+1]++
+	// There are at least as many buckets as points. Four times as many save most keys a second look, as long as the
+	// buckets fit the processor's cache.
+	const maxCachedBits = 16 // 256 KiB
+	bucketBits := bits.Len(uint(len(r.points)))
+	bucketBits = max(bucketBits, min(bucketBits+2, maxCachedBits))
+	r.shift = 64 - bucketBits
+
+	// This is a counting sort by bucket.
+	r.first = make([]int32, (1<<bucketBits)+1)
+	for _, p := range r.points {
+		bucket := p.place >> r.shift
+		r.first[bucket+1]++
 	}
 	for b := range r.first[1:] {
 		r.first[b+1] += r.first[b]
 	}
-	next, points := slices.Clone(r.first), make([]point, len(r.points))
+	next := slices.Clone(r.first)
+	points := make([]point, len(r.points))
 	for _, p := range r.points {
-		at := &next[p.place>>r.shift]
-		points[*at] = p
-		*at++
+		bucket := p.place >> r.shift
+		points[next[bucket]] = p
+		next[bucket]++
 	}
 	for b := range r.first[1:] {
-		slices.SortFunc(points[r.first[b]:r.first[b+1]], func(a, b point) int {
+		inBucket := points[r.first[b]:r.first[b+1]]
+		slices.SortFunc(inBucket, func(a, b point) int {
 			return cmp.Or(cmp.Compare(a.place, b.place), cmp.Compare(a.owner, b.owner))
 		})
 	}
@@ -77,7 +82,7 @@ func (r *ring) next(x uint64) int {
 }
 
 // arc returns the length of the part of the circle, out of 2^64, that belongs to point i. A
-// single point has all of it, which is 0.
+// single point has the whole circle, whose length overflows to 0.
 func (r *ring) arc(i int) uint64 {
 	before := (i + len(r.points) - 1) % len(r.points)
 	return r.points[i].place - r.points[before].place

@@ -49,14 +49,16 @@ func (r *roundRobin) Pick(lb.Flow, time.Duration) lb.Choice {
 	if len(r.order) == 0 {
 		return lb.Choice{}
 	}
-	t := r.turn.Add(1) - 1 + r.start
-	return choiceFor(int(r.order[t%uint64(len(r.order))]), r.self)
+	turn := r.turn.Add(1) - 1 + r.start
+	host := r.order[turn%uint64(len(r.order))]
+	return choiceFor(int(host), r.self)
 }
 
 // schedule returns one round. At each turn every host gains its weight; the host that has most gets
 // the turn, and pays the sum of all weights.
 func schedule(m members) (round []int32) {
-	weights, sum := turns(m), int64(0)
+	weights := turns(m)
+	sum := int64(0)
 	for _, n := range weights {
 		sum += n
 	}

@@ -21,20 +21,24 @@ func rebaseLocalCount(s *lb.Snapshot) *lb.Snapshot {
 
 // A scorer rates hosts by something other than the number of connections.
 type scorer interface {
-	// score is lower for a better host. A host whose score is not below limit cannot be
-	// chosen.
+	// score rates host i for a connection that requests an object. It is lower for a better host.
 	score(i int, object uint64) (score float64)
 }
 
 // lowestScore compares this host and draw random peers, or all peers if draw is negative, and
 // returns the one with the lowest score. In a tie this host wins, and equal peers are
-// equally likely. It returns -1 if no score is below limit.
+// equally likely. It returns noHost if no score is below limit.
 func (c *candidates) lowestScore(f lb.Flow, draw int, limit float64, s scorer) int {
-	d, best, least, ties := draws(f.Conn), -1, limit, uint64(0)
+	d := draws(f.Conn)
+	best := noHost
+	least := limit
+	ties := uint64(0)
 	offer := func(i int) {
 		switch score := s.score(i, f.Object); {
 		case score < least:
-			best, least, ties = i, score, 1
+			best = i
+			least = score
+			ties = 1
 		case score == least && ties > 0:
 			ties++
 			if d.below(ties) == 0 {
@@ -52,7 +56,7 @@ func (c *candidates) lowestScore(f lb.Flow, draw int, limit float64, s scorer) i
 			offer(int(c.peers[k]))
 		}
 	}
-	if c.local >= 0 {
+	if c.local != noHost {
 		if own := s.score(c.local, f.Object); own < limit && own <= least {
 			return c.local
 		}

@@ -48,8 +48,8 @@ type SlowStart struct {
 	MaxShare float64
 
 	mu     sync.Mutex
-	pacers map[string]*pacer
-	picks  atomic.Int64
+	pacers map[string]*pacer // those of the cold hosts, by ID
+	picks  atomic.Int64      // the pacers' clock
 }
 
 const (
@@ -63,27 +63,27 @@ const (
 
 // Build implements [lb.Policy].
 func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
-	q := &slowStart{all: p.Policy.Build(s), picks: &p.picks}
-	keyed, hashes := q.all.(keyer)
+	picker := &slowStart{all: p.Policy.Build(s), picks: &p.picks}
+	keyed, hashes := picker.all.(keyer)
 	factors := p.factors(s)
 	if hashes {
-		q.cold = coldHostsByKey(s, factors)
+		picker.cold = coldHostsByKey(s, factors)
 	} else {
-		q.cold = p.coldHostsByRate(s, factors)
+		picker.cold = p.coldHostsByRate(s, factors)
 	}
-	others := q.warmHosts(s)
-	if q.cold == nil || len(eligibleHosts(others)) == 0 {
-		return q.all
+	warmOnly := picker.warmHosts(s)
+	if picker.cold == nil || len(eligibleHosts(warmOnly)) == 0 {
+		return picker.all
 	}
 	warmPolicy := p.WarmPolicy
 	if warmPolicy == nil {
 		warmPolicy = p.Policy
 	}
-	q.warm = warmPolicy.Build(others)
+	picker.warm = warmPolicy.Build(warmOnly)
 	if hashes {
-		return &slowStartByKey{*q, keyed}
+		return &slowStartByKey{slowStart: *picker, keyer: keyed}
 	}
-	return q
+	return picker
 }
 
 // Validate returns an error if Policy is nil, or if either policy is a nil pointer.
@@ -101,13 +101,15 @@ type keyer interface{ key(f lb.Flow) uint64 }
 
 // ramp returns the factor for the time since a host joined, not yet relative to the others.
 func (p *SlowStart) ramp(since time.Duration) float64 {
-	window, aggression, minFactor := p.Window, p.Aggression, p.MinFactor
+	window := p.Window
 	if window <= 0 {
 		window = defaultWindow
 	}
+	aggression := p.Aggression
 	if aggression <= 0 {
 		aggression = 1
 	}
+	minFactor := p.MinFactor
 	if minFactor <= 0 {
 		minFactor = defaultMinFactor
 	}
@@ -119,7 +121,8 @@ func (p *SlowStart) ramp(since time.Duration) float64 {
 
 // factors returns each host's factor, relative to the average of those eligible.
 func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
-	all, sum := eligibleHosts(s), 0.0
+	all := eligibleHosts(s)
+	sum := 0.0
 	for _, i := range all {
 		sum += p.ramp(s.Hosts[i].Uptime)
 	}
@@ -133,10 +136,13 @@ func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
 
 // A coldHost is what a picker knows about a cold host; the zero value is a warm host.
 type coldHost struct {
+	// With a policy that does not hash:
 	pacer    *pacer
-	interval int64  // time between two of its connections, in fractions of a pick
-	seed     uint64 // the host's, for policies that hash
-	share    uint64 // the part of its keys that have moved to it, of 2^64
+	interval int64 // the time between two of the host's connections, on the pacer's clock
+
+	// With a policy that hashes:
+	seed  uint64 // decides in which order the host's keys move to it
+	share uint64 // the part of its keys that have moved, where 2^64 is all
 }
 
 // coldHostsByKey lists the cold hosts for policies that hash, nil if there are none.
@@ -158,32 +164,36 @@ func coldHostsByKey(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	conns, weight := 0.0, 0.0
-	all, pacers := eligibleHosts(s), map[string]*pacer{}
+	var totalConns, totalWeight float64
+	all := eligibleHosts(s)
+	pacers := map[string]*pacer{}
 	for _, i := range all {
-		conns, weight = conns+float64(s.Hosts[i].Estimate()), weight+float64(s.Hosts[i].Weight)
+		totalConns += float64(s.Hosts[i].Estimate())
+		totalWeight += float64(s.Hosts[i].Weight)
 	}
-	share := p.MaxShare
-	if share <= 0 {
-		share = defaultMaxShare
+	maxShare := p.MaxShare
+	if maxShare <= 0 {
+		maxShare = defaultMaxShare
 	}
 	for _, i := range all {
 		h := &s.Hosts[i]
-		hostPacer, known := p.pacers[h.ID]
+		hostPacer, wasCold := p.pacers[h.ID]
+		belowAverage := float64(h.Estimate())*totalWeight < totalConns*float64(h.Weight)
 		// A distant peer gets only the spillover, and so may never catch up.
-		behind := h.Price == 0 && float64(h.Estimate())*weight < conns*float64(h.Weight)
-		isCold := factors[i] < warmFactor || known && behind
+		isCatchingUp := wasCold && belowAverage && h.Price == 0
+		isCold := factors[i] < warmFactor || isCatchingUp
 		if h.IsLocal() || !isCold {
 			continue
 		}
-		if !known {
+		if !wasCold {
 			hostPacer = new(pacer)
 		}
 		if cold == nil {
 			cold = make([]coldHost, len(s.Hosts))
 		}
 		pacers[h.ID] = hostPacer
-		cold[i] = coldHost{pacer: hostPacer, interval: int64(pickUnits * weight / (share * factors[i] * float64(h.Weight)))}
+		allowedWeight := maxShare * factors[i] * float64(h.Weight)
+		cold[i] = coldHost{pacer: hostPacer, interval: int64(pickUnits * totalWeight / allowedWeight)}
 	}
 	p.pacers = pacers
 	return cold
@@ -191,29 +201,30 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 
 // warmHosts returns the snapshot with the cold hosts marked as not eligible.
 func (p *slowStart) warmHosts(s *lb.Snapshot) *lb.Snapshot {
-	t := *s
-	t.Hosts = append([]lb.Host(nil), s.Hosts...)
+	warmOnly := *s
+	warmOnly.Hosts = append([]lb.Host(nil), s.Hosts...)
 	for i := range p.cold {
 		if p.cold[i] != (coldHost{}) {
-			t.Hosts[i].Flags |= lb.Unhealthy
+			warmOnly.Hosts[i].Flags |= lb.Unhealthy
 		}
 	}
-	return &t
+	return &warmOnly
 }
 
 // A pacer spaces the connections of a cold host. Its clock counts picks, not time.
 type pacer struct {
-	next atomic.Int64 // when the next one would be due, in fractions of a pick
+	next atomic.Int64 // when the host's next connection is due
 }
 
 const (
-	pickUnits = 1 << 16 // the clock's units in one pick: a host may get only one connection in several thousand
+	// pickUnits is how far a pacer's clock advances with each pick. An interval need not be a whole number of picks.
+	pickUnits = 1 << 16
 	// pacerBurst is how many connections a host may be ahead of its pace. Random choices bunch connections,
 	// and a lower limit would turn connections away from hosts that are within bounds.
 	pacerBurst = 4
 )
 
-// allow counts a connection at a time if the pace permits it. It refuses if another
+// allow counts a connection at the given time, if the pace permits it. It refuses if another
 // goroutine counts one at the same moment.
 func (p *pacer) allow(at, interval int64) bool {
 	due := p.next.Load()
@@ -233,7 +244,8 @@ func (p *slowStart) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	at := p.picks.Add(1) * pickUnits
 	c := p.all.Pick(f, now)
 	if c.Action == lb.Redirect {
-		if y := &p.cold[c.Host]; y.pacer != nil && !y.pacer.allow(at, y.interval) {
+		cold := &p.cold[c.Host]
+		if cold.pacer != nil && !cold.pacer.allow(at, cold.interval) {
 			f.Conn = ^f.Conn // with the same draws, the connection would go to the host's neighbours
 			return p.warm.Pick(f, now)
 		}
@@ -250,7 +262,9 @@ type slowStartByKey struct {
 func (p *slowStartByKey) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	c := p.all.Pick(f, now)
 	if c.Action == lb.Redirect {
-		if y := &p.cold[c.Host]; y.seed != 0 && scramble(p.key(f)^y.seed) >= y.share {
+		cold := &p.cold[c.Host]
+		isCold := cold.seed != 0
+		if isCold && scramble(p.key(f)^cold.seed) >= cold.share { // the key has not moved yet
 			return p.warm.Pick(f, now)
 		}
 	}

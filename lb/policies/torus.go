@@ -14,11 +14,11 @@ type torus struct {
 	// sites are sorted by cell, row by row, so that neighbours in a row are neighbours in
 	// memory.
 	sites []coord
-	first []int32 // by cell: index of its first site; one more at the end
-	m     int     // cells in a row, and number of rows: a power of two
-	shift int     // from a coordinate to its column or row
-	near  []nearSite
-	list  []int32 // by cell: where its list begins in near; one more at the end
+	first []int32    // by cell: index of its first site; one more at the end
+	side  int        // cells in a row, and number of rows: a power of two
+	shift int        // a coordinate that is shifted right by this many bits is its column or row
+	near  []nearSite // the lists of all cells, one after the other
+	list  []int32    // by cell: where its list begins in near; one more at the end
 }
 
 type coord struct{ x, y uint32 }
@@ -28,29 +28,31 @@ type nearSite struct {
 	site int32
 }
 
-// newTorus places each host at points sites; sizes says whether to measure their regions.
-func newTorus(m members, points int, sizes bool) regions {
+// newTorus gives each host as many sites as points says. It measures their regions only if needsSizes is set.
+func newTorus(m members, points int, needsSizes bool) regions {
 	var sites []coord
 	var owner []int32
 	for _, h := range m {
 		n := numbers(h.id)
 		for range points {
-			sites, owner = append(sites, coordOf(n.next())), append(owner, h.host)
+			sites = append(sites, coordOf(n.next()))
+			owner = append(owner, h.host)
 		}
 	}
 	t := &torus{sites: make([]coord, len(sites)), shift: 32 - columnBits(len(sites))}
-	t.m = 1 << (32 - t.shift)
+	t.side = 1 << (32 - t.shift)
 	g := regions{space: t, owner: make([]int32, len(sites))}
 	next := t.countSites(sites)
 	for i, s := range sites {
 		c := t.cell(s)
-		t.sites[next[c]], g.owner[next[c]] = s, owner[i]
+		t.sites[next[c]] = s
+		g.owner[next[c]] = owner[i]
 		next[c]++
 	}
 	if len(sites) > 0 {
 		t.buildLists()
 	}
-	if sizes {
+	if needsSizes {
 		for i := range t.sites {
 			g.size = append(g.size, t.area(i))
 		}
@@ -58,30 +60,31 @@ func newTorus(m members, points int, sizes bool) regions {
 	return g
 }
 
-// columnBits returns how many cells a row has, a power of two. There are four cells per site,
-// or sixteen as long as their index of four bytes each fits a cache. Then most lists have
-// only one site.
+// columnBits returns the binary logarithm of the number of cells in a row. There are at least four cells per site.
+// There are sixteen as long as their index fits the processor's cache, and then most lists have only one site.
 func columnBits(sites int) int {
+	const maxCachedSide = 256 // the index has four bytes for each cell, so 256 KiB
 	root := math.Sqrt(float64(sites))
-	return bits.Len(uint(max(1, 2*root, min(4*root, 256))) - 1)
+	side := max(1, 2*root, min(4*root, maxCachedSide))
+	return bits.Len(uint(side) - 1)
 }
 
-// coordOf converts a random number to a spot.
+// coordOf converts a random number to a point of the square.
 func coordOf(p uint64) coord { return coord{uint32(p >> 32), uint32(p)} }
 
-// countSites sets first and returns a copy of it.
+// countSites fills t.first, and returns a copy of it.
 func (t *torus) countSites(sites []coord) []int32 {
-	t.first = make([]int32, t.m*t.m+1)
+	t.first = make([]int32, t.side*t.side+1)
 	for _, s := range sites {
 		t.first[t.cell(s)+1]++
 	}
 	for c := range t.first[1:] {
 		t.first[c+1] += t.first[c]
 	}
-	return append([]int32(nil), t.first...)
+	return slices.Clone(t.first)
 }
 
-func (t *torus) cell(s coord) int { return t.column(s.y)*t.m + t.column(s.x) }
+func (t *torus) cell(s coord) int { return t.column(s.y)*t.side + t.column(s.x) }
 
 func (t *torus) column(x uint32) int { return int(x >> t.shift) }
 
@@ -98,7 +101,8 @@ func (t *torus) nearest(p uint64) int {
 		dist := best.distance(to)
 		for _, s := range list[1:] {
 			if d := s.distance(to); d < dist {
-				best, dist = s, d
+				best = s
+				dist = d
 			}
 		}
 	}
@@ -115,13 +119,15 @@ func (s coord) distance(to coord) uint64 {
 // everywhere in the cell.
 func (t *torus) buildLists() {
 	var around []nearSite
-	for y := range t.m {
-		for x := range t.m {
+	for y := range t.side {
+		for x := range t.side {
 			t.list = append(t.list, int32(len(t.near)))
-			low, high := coord{t.edge(x), t.edge(y)}, coord{t.edge(x+1) - 1, t.edge(y+1) - 1}
+			low := coord{t.edge(x), t.edge(y)}
+			high := coord{t.edge(x+1) - 1, t.edge(y+1) - 1}
 			around = t.reachable(low, high, around[:0])
 			for i := range around {
-				if !slices.ContainsFunc(around, func(a nearSite) bool { return a.beats(&around[i], low, high) }) {
+				beatsSite := func(other nearSite) bool { return other.beats(&around[i], low, high) }
+				if !slices.ContainsFunc(around, beatsSite) {
 					t.near = append(t.near, around[i])
 				}
 			}
@@ -146,8 +152,8 @@ func (t *torus) reachable(low, high coord, list []nearSite) []nearSite {
 		for _, s := range list {
 			least = min(least, s.distance(middle))
 		}
-		radius := math.Sqrt(float64(least)) + 2*corner + 2
-		if 2*r+1 >= t.m || radius <= float64(r)*float64(t.width()) {
+		radius := math.Sqrt(float64(least)) + 2*corner + 2 // the last 2 allows for rounding
+		if t.coversAll(r) || radius <= float64(r)*float64(t.width()) {
 			return slices.DeleteFunc(list, func(s nearSite) bool {
 				return math.Sqrt(float64(s.distance(middle))) > radius
 			})
@@ -155,20 +161,24 @@ func (t *torus) reachable(low, high coord, list []nearSite) []nearSite {
 	}
 }
 
+// coversAll reports whether the cells up to r columns and rows away from any cell are the whole torus.
+func (t *torus) coversAll(r int) bool { return 2*r+1 >= t.side }
+
 // around lists the sites in the cells up to r columns and rows away from at's own cell.
 func (t *torus) around(at coord, r int, list []nearSite) []nearSite {
-	if 2*r+1 >= t.m {
+	if t.coversAll(r) {
 		return t.appendSites(list, 0, int32(len(t.sites)))
 	}
 	left, right := t.column(at.x)-r, t.column(at.x)+r+1
 	for y := t.column(at.y) - r; y <= t.column(at.y)+r; y++ {
-		row := (y + t.m) % t.m * t.m
-		list = t.appendSites(list, t.first[row+max(left, 0)], t.first[row+min(right, t.m)])
+		row := ((y + t.side) % t.side) * t.side // the row's first cell
+		list = t.appendSites(list, t.first[row+max(left, 0)], t.first[row+min(right, t.side)])
+		// Columns beyond an edge continue at the opposite edge.
 		if left < 0 {
-			list = t.appendSites(list, t.first[row+left+t.m], t.first[row+t.m])
+			list = t.appendSites(list, t.first[row+left+t.side], t.first[row+t.side])
 		}
-		if right > t.m {
-			list = t.appendSites(list, t.first[row], t.first[row+right-t.m])
+		if right > t.side {
+			list = t.appendSites(list, t.first[row], t.first[row+right-t.side])
 		}
 	}
 	return list
@@ -176,7 +186,7 @@ func (t *torus) around(at coord, r int, list []nearSite) []nearSite {
 
 func (t *torus) appendSites(list []nearSite, from, until int32) []nearSite {
 	for i := from; i < until; i++ {
-		list = append(list, nearSite{t.sites[i], i})
+		list = append(list, nearSite{coord: t.sites[i], site: i})
 	}
 	return list
 }
@@ -199,19 +209,21 @@ func (s *nearSite) beats(o *nearSite, low, high coord) bool {
 // square, cut by the bisectors towards the other sites, from the inside out, until the
 // remaining sites are too far away to cut it.
 func (t *torus) area(site int) uint64 {
-	at, p := t.sites[site], square()
+	at := t.sites[site]
+	region := square()
 	for r := 0; ; r++ {
+		// Visit the cells that are exactly r away: the top and bottom rows, and both ends of the rows between.
 		for y := -r; y <= r; y++ {
 			step := max(2*r, 1)
 			if y == -r || y == r {
 				step = 1
 			}
 			for x := -r; x <= r; x += step {
-				p = t.cut(p, at, x, y)
+				region = t.cut(region, at, x, y)
 			}
 		}
-		if float64(r)*float64(t.width()) >= 2*p.reach() {
-			return uint64(min(p.area(), math.Nextafter(1<<64, 0)))
+		if float64(r)*float64(t.width()) >= 2*region.reach() {
+			return uint64(min(region.area(), math.Nextafter(1<<64, 0)))
 		}
 	}
 }
@@ -219,9 +231,12 @@ func (t *torus) area(site int) uint64 {
 // cut cuts p by the sites of the cell that is x columns and y rows away from the cell of
 // at. If that goes around the torus, it meets images of the same sites, which is correct.
 func (t *torus) cut(p polygon, at coord, x, y int) polygon {
-	x, y = x+t.column(at.x), y+t.column(at.y)
-	turnsX, turnsY := floorDiv(x, t.m), floorDiv(y, t.m)
-	cell := (y-turnsY*t.m)*t.m + x - turnsX*t.m
+	x += t.column(at.x)
+	y += t.column(at.y)
+	turnsX, turnsY := floorDiv(x, t.side), floorDiv(y, t.side)
+	column := x - turnsX*t.side
+	row := y - turnsY*t.side
+	cell := row*t.side + column
 	for _, s := range t.sites[t.first[cell]:t.first[cell+1]] {
 		towards := vector{
 			float64(int64(s.x) - int64(at.x) + int64(turnsX)<<32),
