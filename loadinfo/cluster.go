@@ -24,8 +24,11 @@ type Cluster struct {
 	leave   context.CancelCauseFunc
 	left    <-chan struct{}
 	running panics.Group
-	failure error // why the transport has ended; to be read after running
+	failure error // why the transport has ended; it may be read only after running.Wait
 }
+
+// panicTimeout limits the wait for the Cluster's other goroutines after one of them has panicked.
+const panicTimeout = 10 * time.Second
 
 // Join opens this host's sockets and begins to report. It does not wait for peers: they appear in the snapshots of
 // [Cluster.Watch], and get connections about a second later. An error names the field or the address at fault.
@@ -38,39 +41,59 @@ func Join(cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, fmt.Errorf("loadinfo: %w", err)
 	}
-	c := &Cluster{table: reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live, KeepSilent: true}), period: cfg.Period}
+	c := &Cluster{
+		table:  reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live, KeepSilent: true}),
+		period: cfg.Period,
+	}
 	self := cfg.describeSelf()
 	if err := c.table.SetSelf(self); err != nil {
 		return nil, err
 	}
-	if c.notices, err = openNotices(c.table, &self, keys, cfg.Period); err != nil {
+	c.notices, err = openNotices(c.table, &self, keys, cfg.Period)
+	if err != nil {
 		return nil, err
 	}
 	if cfg.Transport == nil {
 		cfg.Transport = reports.Opener(openDirect)
 	}
 	transport, err := cfg.Transport.Open(reports.TransportConfig{
-		Table: c.table, Keys: keys, Addr: netip.AddrPortFrom(cfg.Addr, cfg.Port), Peers: cfg.Peers, Period: cfg.Period, Logger: cfg.Logger,
+		Table:  c.table,
+		Keys:   keys,
+		Addr:   netip.AddrPortFrom(cfg.Addr, cfg.Port),
+		Peers:  cfg.Peers,
+		Period: cfg.Period,
+		Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, errors.Join(err, c.notices.conn.Close())
 	}
 	c.public.Use(c.table)
 	ctx, leave := panics.WithCancel(context.Background())
-	c.leave, c.left = leave, ctx.Done()
+	c.leave = leave
+	c.left = ctx.Done()
 	c.running.Go(ctx, func() {
-		var work panics.Group
-		var err error
-		work.Go(ctx, func() { c.notices.run(ctx) })
-		work.Go(ctx, func() { defer leave(nil); err = transport.Run(ctx) })
-		if c.failure = work.Finish(10 * time.Second); c.failure == nil {
-			c.failure = err
-		}
+		c.failure = c.exchange(ctx, transport)
 		if c.failure != nil {
 			cfg.Logger.Error("this host has left the cluster, since it can exchange no more reports", "err", c.failure)
 		}
 	})
 	return c, nil
+}
+
+// exchange sends and receives reports and notices until the host leaves. It returns a panic, or else the transport's
+// error.
+func (c *Cluster) exchange(ctx context.Context, transport reports.Transport) error {
+	var work panics.Group
+	var transportErr error
+	work.Go(ctx, func() { c.notices.run(ctx) })
+	work.Go(ctx, func() {
+		defer c.leave(nil)
+		transportErr = transport.Run(ctx)
+	})
+	if err := work.Finish(panicTimeout); err != nil {
+		return err
+	}
+	return transportErr
 }
 
 // Watch yields the hosts that offer a service, this one included: at once, then whenever reports change them, and at
@@ -89,21 +112,30 @@ func (c *Cluster) Watch(ctx context.Context, service string) iter.Seq[*lb.Snapsh
 	return func(yield func(*lb.Snapshot) bool) {
 		changes, unsubscribe := c.table.Subscribe()
 		defer unsubscribe()
-		wait := func(limit time.Duration, changes <-chan struct{}) bool {
-			select {
-			case <-ctx.Done():
-				return false
-			case <-c.left:
-				return false
-			case <-changes:
-			case <-time.After(limit):
+		// In a large cluster, reports arrive all the time. So changes are ignored for a moment after each snapshot.
+		pause := min(c.period, reports.DefaultPeriod) / 10
+		for ctx.Err() == nil {
+			if !yield(c.snapshot(service)) {
+				return
 			}
-			return true
-		}
-		pause := min(c.period, reports.DefaultPeriod) / 10 // in a large cluster, reports arrive all the time
-		for ctx.Err() == nil && yield(c.snapshot(service)) && wait(pause, nil) && wait(c.period-pause, changes) {
+			if !c.wait(ctx, pause, nil) || !c.wait(ctx, c.period-pause, changes) {
+				return
+			}
 		}
 	}
+}
+
+// wait waits for a change, at most for limit. It returns false if ctx is done or the host has left the cluster.
+func (c *Cluster) wait(ctx context.Context, limit time.Duration, changes <-chan struct{}) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-c.left:
+		return false
+	case <-changes:
+	case <-time.After(limit):
+	}
+	return true
 }
 
 func (c *Cluster) snapshot(service string) *lb.Snapshot {

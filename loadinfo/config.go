@@ -67,12 +67,15 @@ type Service struct {
 // withDefaults fills in the zero fields. An error names the field and says what to do.
 func (c Config) withDefaults() (Config, error) {
 	var err error
-	if c.ID, err = reports.IDOrHostname(c.ID); err != nil {
+	c.ID, err = reports.IDOrHostname(c.ID)
+	if err != nil {
 		return c, fmt.Errorf("loadinfo: %w", err)
 	}
-	c.Addr, c.Peers = c.Addr.Unmap(), slices.Clone(c.Peers)
+	c.Addr = c.Addr.Unmap()
+	c.Peers = slices.Clone(c.Peers)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
-	c.Port, c.Period = cmp.Or(c.Port, reports.DefaultPort), cmp.Or(c.Period, reports.DefaultPeriod)
+	c.Port = cmp.Or(c.Port, reports.DefaultPort)
+	c.Period = cmp.Or(c.Period, reports.DefaultPeriod)
 	switch {
 	case !c.Addr.IsValid() || c.Addr.IsUnspecified() || c.Addr.IsMulticast():
 		return c, fmt.Errorf("loadinfo: Addr is %v: give the address at which peers reach this host", c.Addr)
@@ -89,7 +92,11 @@ func (c Config) withDefaults() (Config, error) {
 // describeSelf returns the part of this host's report that comes from the configuration.
 func (c *Config) describeSelf() reports.Self {
 	self := reports.Self{
-		Cluster: c.Cluster, ID: c.ID, Incarnation: uint64(time.Now().UnixNano()), Node: netip.AddrPortFrom(c.Addr, c.Port+1), Weight: c.Weight,
+		Cluster:     c.Cluster,
+		ID:          c.ID,
+		Incarnation: uint64(time.Now().UnixNano()),
+		Node:        netip.AddrPortFrom(c.Addr, c.Port+1),
+		Weight:      c.Weight,
 	}
 	for _, s := range c.Services {
 		var frontends []netip.Addr

@@ -23,7 +23,8 @@ type direct struct {
 }
 
 func openDirect(host reports.TransportConfig) (reports.Transport, error) {
-	d, own := &direct{host: host}, host.Addr.Addr()
+	d := &direct{host: host}
+	own := host.Addr.Addr()
 	for _, peer := range host.Peers {
 		to, name, err := resolve.ParsePeer(peer, host.Addr.Port())
 		switch {
@@ -41,24 +42,34 @@ func openDirect(host reports.TransportConfig) (reports.Transport, error) {
 		}
 		d.addrs = []netip.AddrPort{netip.AddrPortFrom(resolve.BroadcastOf(own), host.Addr.Port())}
 	}
-	switch { // a socket that is bound to one address gets no broadcasts
-	case own.IsLoopback(): // so that one machine can have several hosts
-	case own.Is6():
-		own = netip.IPv6Unspecified()
-	default:
-		own = netip.IPv4Unspecified()
-	}
-	conn, err := reports.Listen(netip.AddrPortFrom(own, host.Addr.Port()))
+	conn, err := reports.Listen(netip.AddrPortFrom(listenAddrFor(own), host.Addr.Port()))
 	if err != nil {
 		return nil, err
 	}
 	d.Broadcaster, err = reports.NewBroadcaster(reports.BroadcasterConfig{
-		Table: host.Table, Conn: conn, To: d.targets(), Period: host.Period, Keys: host.Keys, Logger: host.Logger,
+		Table:  host.Table,
+		Conn:   conn,
+		To:     d.targets(),
+		Period: host.Period,
+		Keys:   host.Keys,
+		Logger: host.Logger,
 	})
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
 	return d, nil
+}
+
+// listenAddrFor returns the address at which a host receives reports. That is the unspecified one, since a socket that is
+// bound to one address gets no broadcasts. A loopback address stays, so that one machine can have several hosts.
+func listenAddrFor(own netip.Addr) netip.Addr {
+	switch {
+	case own.IsLoopback():
+		return own
+	case own.Is6():
+		return netip.IPv6Unspecified()
+	}
+	return netip.IPv4Unspecified()
 }
 
 // targets returns the destinations of reports. Unlike a node it accepts loopback addresses for a name,

@@ -4,8 +4,8 @@ import "github.com/carom-dpr/carom/internal/load/reports"
 
 // This file has what other packages of this module need of this one.
 
-// Use (not promised) makes the Table show the reports of a run that has begun, and repeats there what the program has
-// set. It returns t.
+// Use (not promised) makes the Table show r, the reports of a router that has just started. It copies to r the objects
+// and resources that the program has set, and returns t.
 func (t *Table) Use(r *reports.Table) *Table {
 	t.mu.Lock()
 	defer t.mu.Unlock()

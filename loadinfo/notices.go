@@ -18,7 +18,7 @@ type noticeSocket struct {
 	*reports.Notices
 	table *reports.Table
 	conn  *net.UDPConn
-	timer *time.Timer // calls notify
+	timer *time.Timer // fires when notify is due
 	// nodes has each peer's socket by ID. Pickers send watches, and must not wait for the table's lock.
 	nodes atomic.Pointer[map[string]netip.AddrPort]
 }
@@ -30,7 +30,12 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 	s := &noticeSocket{table: table}
 	s.nodes.Store(new(map[string]netip.AddrPort))
 	s.Notices = reports.NewNotices(reports.NoticesConfig{
-		ID: self.ID, Incarnation: self.Incarnation, Period: period, Keys: keys, Send: s.send, ArmNotify: s.poll,
+		ID:          self.ID,
+		Incarnation: self.Incarnation,
+		Period:      period,
+		Keys:        keys,
+		Send:        s.send,
+		ArmNotify:   s.poll,
 	})
 	counts := make(map[string]reports.Counts)
 	for _, service := range self.Services {
@@ -47,19 +52,11 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 func (s *noticeSocket) run(ctx context.Context) {
 	changes, unsubscribe := s.table.SubscribeMajor()
 	defer unsubscribe()
-	var receiving panics.Group
-	defer receiving.Wait()
+	var work panics.Group
+	defer work.Wait()
 	defer s.conn.Close()
-	receiving.Go(ctx, s.receive)
-	receiving.Go(ctx, func() {
-		for ctx.Err() == nil {
-			select {
-			case <-ctx.Done():
-			case <-s.timer.C:
-				s.notify()
-			}
-		}
-	})
+	work.Go(ctx, s.receive)
+	work.Go(ctx, func() { s.notifyWhenDue(ctx) })
 	for ctx.Err() == nil {
 		nodes := make(map[string]netip.AddrPort)
 		for _, m := range s.table.Members(time.Now()) {
@@ -73,6 +70,17 @@ func (s *noticeSocket) run(ctx context.Context) {
 	}
 }
 
+func (s *noticeSocket) notifyWhenDue(ctx context.Context) {
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-s.timer.C:
+			s.notify()
+		}
+	}
+}
+
+// receive handles the peers' messages until the socket is closed.
 func (s *noticeSocket) receive() {
 	buf := make([]byte, 128)
 	for {
@@ -80,7 +88,10 @@ func (s *noticeSocket) receive() {
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err == nil && s.Receive(s.table.HostAt(from), buf[:n]) {
+		if err != nil {
+			continue
+		}
+		if mustNotify := s.Receive(s.table.HostAt(from), buf[:n]); mustNotify {
 			s.notify()
 		}
 	}
@@ -95,6 +106,7 @@ func (s *noticeSocket) send(list []reports.Message) {
 	}
 }
 
+// poll schedules the next look at this host's counts, or cancels it.
 func (s *noticeSocket) poll(on bool) {
 	if on {
 		s.timer.Reset(pollInterval)

@@ -20,17 +20,18 @@ type data struct {
 
 func (s *Series) data(end int) *data {
 	d := &data{axis: s.axis, first: s.firstObserved(), end: end}
-	sum, n := 0.0, 0.0
+	var sum, n float64
 	for i := d.first; i < end; i++ {
 		c := *s.cell(i)
-		if c.x[0] > 0 {
-			sum, n = sum+c.xy[0]/c.x[0], n+1
+		if c.count() > 0 {
+			sum += c.mean()
+			n++
 		}
 		d.cells = append(d.cells, c)
-		d.means = append(d.means, c.xy[0]/c.x[0]) // 0/0 is NaN
+		d.means = append(d.means, c.mean())
 	}
-	d.unit = sum / n / 3
-	if !(d.unit > 0) { // NaN too
+	d.unit = sum / n / 3 // the scale turns logarithmic at about a third of the mean load
+	if !(d.unit > 0) {   // NaN too
 		d.unit = 1
 	}
 	sum = 0
@@ -52,12 +53,13 @@ func (s *Series) data(end int) *data {
 // drives a load away from its rhythm lasts longer than a cell, so more observations tell
 // little more about it.
 func (c *cell) rescale(s scale) {
-	n := c.x[0]
+	n := c.count()
 	if n == 0 {
 		return
 	}
-	mean := c.xy[0] / n
-	z, slope := s.to(mean), 1/(mean+s.unit)
+	mean := c.mean()
+	z := s.to(mean)
+	slope := 1 / (mean + s.unit)
 	c.yy = z*z + slope*slope*max(0, c.yy/n-mean*mean)
 	for k := range c.xy {
 		c.xy[k] = (z*c.x[k] + slope*(c.xy[k]-mean*c.x[k])) / n
@@ -70,15 +72,19 @@ func (c *cell) rescale(s scale) {
 // hours returns the means of the whole hours in the data, and the number of the hour after
 // them.
 func (d *data) hours() (means []float64, next int) {
-	cells := d.perHour()
-	for i := (d.first + cells - 1) / cells; (i+1)*cells <= d.end; i++ {
-		sum, n := 0.0, 0.0
-		for _, v := range d.means[i*cells-d.first : (i+1)*cells-d.first] {
+	perHour := d.perHour()
+	firstWhole := (d.first + perHour - 1) / perHour
+	next = d.end / perHour
+	for hour := firstWhole; hour < next; hour++ {
+		start := hour*perHour - d.first
+		var sum, n float64
+		for _, v := range d.means[start : start+perHour] {
 			if !math.IsNaN(v) {
-				sum, n = sum+v, n+1
+				sum += v
+				n++
 			}
 		}
 		means = append(means, sum/n)
 	}
-	return means, d.end / cells
+	return means, next
 }

@@ -19,19 +19,26 @@ type part struct{ period, roughness, decay float64 }
 // webKernel returns a kernel for services that people use: daily and weekly rhythms that change
 // over the months, and fluctuations of hours, days and months.
 func webKernel() kernel {
-	return kernel{{1, 0.7, 30}, {1, 0.7, 400}, {7, 0.15, 400}, {0, 1, 0.15}, {0, 1, 1}, {0, 1, 50}}
+	return kernel{
+		{period: 1, roughness: 0.7, decay: 30},
+		{period: 1, roughness: 0.7, decay: 400},
+		{period: 7, roughness: 0.15, decay: 400},
+		{decay: 0.15},
+		{decay: 1},
+		{decay: 50},
+	}
 }
 
 // covariance returns the covariance of two times at a distance in days, for a variance of
 // 1.
 func (p part) covariance(days float64) float64 {
 	days = math.Abs(days)
-	e := -days / p.decay
+	exponent := -days / p.decay
 	if p.period > 0 {
 		s := math.Sin(math.Pi*days/p.period) / p.roughness
-		e -= 2 * s * s
+		exponent -= 2 * s * s
 	}
-	return math.Exp(e)
+	return math.Exp(exponent)
 }
 
 // spectra returns the eigenvalues of each part's covariance on a grid, for variances of 1.
@@ -64,7 +71,8 @@ func Learn(ctx context.Context, s *Series) (*Model, error) {
 	if err := m.fitVariances(ctx, s.data(s.end)); err != nil {
 		return nil, err
 	}
-	return m, m.calibrate(ctx, s, min(14, days/2))
+	const maxCalibrationDays = 14
+	return m, m.calibrate(ctx, s, min(maxCalibrationDays, days/2))
 }
 
 // covariance returns the covariance of two times at a distance in days.
@@ -84,12 +92,18 @@ func (m *Model) noise() float64 { return m.variances[len(m.kernel)] }
 // Components Models, 2019). The expected amount is a trace, estimated with random signs; no
 // determinant is needed.
 func (m *Model) fitVariances(ctx context.Context, d *data) error {
-	const probes, steps = 6, 50
+	const (
+		samples = 6 // vectors of random signs
+		steps   = 50
+	)
 	r := newRegression(d.cells)
 	parts := m.kernel.spectra(len(r.b), d.axis)
-	least := 1e-3*r.yy/r.n + 1e-9 // from lower values the search does not return, and solutions are slow
-	m.variances = slices.Repeat([]float64{max(least, r.yy/r.n/float64(len(parts)+1))}, len(parts)+1)
-	signs, solved := randomSigns(probes, len(r.b)), make([][]float64, probes)
+	noise := len(parts)           // the noise's index, after those of the parts
+	least := 1e-3*r.yy/r.n + 1e-9 // a lower variance would never grow again, and would make solving slow
+	evenShare := r.yy / r.n / float64(len(parts)+1)
+	m.variances = slices.Repeat([]float64{max(least, evenShare)}, len(parts)+1)
+	signs := randomSigns(samples, len(r.b))
+	solved := make([][]float64, samples)
 	for i := range solved {
 		solved[i] = make([]float64, len(r.b))
 	}
@@ -97,15 +111,16 @@ func (m *Model) fitVariances(ctx context.Context, d *data) error {
 	for range steps {
 		r.set(parts, m.variances)
 		r.solve(x, r.b, 1e-3)
-		has, expected := r.shares(parts, x, x), make([]float64, len(parts)+1)
+		observed := r.shares(parts, x, x)
+		expected := make([]float64, len(parts)+1)
 		for i, z := range signs {
 			r.solve(solved[i], z, 1e-2)
-			add(expected, 1./probes, r.shares(parts, solved[i], z))
+			add(expected, 1./samples, r.shares(parts, solved[i], z))
 		}
-		has[len(parts)] += max(0, r.yy-dot(r.b, r.b)) / (r.noise * r.noise)
-		expected[len(parts)] += (r.n - float64(len(r.b))) / r.noise
+		observed[noise] += max(0, r.yy-dot(r.b, r.b)) / (r.noise * r.noise)
+		expected[noise] += (r.n - float64(len(r.b))) / r.noise
 		for i, v := range m.variances {
-			m.variances[i] = max(least, v*math.Sqrt(has[i]/max(expected[i], 1e-9)))
+			m.variances[i] = max(least, v*math.Sqrt(observed[i]/max(expected[i], 1e-9)))
 		}
 		if err := ctx.Err(); err != nil {
 			return err
@@ -129,15 +144,15 @@ func randomSigns(vectors, length int) [][]float64 {
 var normalBands = [2]float64{1.2816, 1.96}
 
 // calibrate forecasts each of the last days from those before it, and picks the bands that would have been right.
-func (m *Model) calibrate(ctx context.Context, s *Series, last int) error {
+func (m *Model) calibrate(ctx context.Context, s *Series, days int) error {
 	var errs []float64 // in standard deviations
-	cells := s.perDay()
-	for end := s.end - last*cells; end < s.end; end += cells {
+	perDay := s.perDay()
+	for end := s.end - days*perDay; end < s.end; end += perDay {
 		f := m.fit(s, end)
-		for i := end; i < end+cells; i += max(1, cells/24) {
-			if c := s.cell(i); c.x[0] > 0 {
+		for i := end; i < end+perDay; i += max(1, perDay/24) {
+			if c := s.cell(i); c.count() > 0 {
 				mean, deviation := f.predict(i)
-				errs = append(errs, math.Abs(f.to(c.xy[0]/c.x[0])-mean)/deviation)
+				errs = append(errs, math.Abs(f.to(c.mean())-mean)/deviation)
 			}
 		}
 		if err := ctx.Err(); err != nil {

@@ -13,11 +13,11 @@ var cubicWeights = [4][4]float64{{0, -0.5, 1, -0.5}, {1, 0, -2.5, 1.5}, {0, 0.5,
 // + noise, where f is the process at the grid's points. With W'W = LL', all computations
 // use the matrix M = L'KL + noise, whatever the number of observations.
 type regression struct {
-	n, yy float64
+	n, yy float64      // the number of observations, and y'y
 	low   [4][]float64 // L: low[k][i] is in row i, k places left of the diagonal
 	b     []float64    // L⁻¹W'y
-	k     *toeplitz
-	noise float64
+	k     *toeplitz    // K, the covariances of the grid's points
+	noise float64      // the variance of the noise
 }
 
 // newRegression makes a regression from cells, the first of which is between the grid's
@@ -30,8 +30,9 @@ func newRegression(cells []cell) *regression {
 	r.b = make([]float64, len(cells)+3)
 	for i := range cells {
 		c := &cells[i]
-		r.n += c.x[0]
+		r.n += c.count()
 		r.yy += c.yy
+		// Add the cell to W'y and W'W. a and b run over the four points around it, k and l over the powers of x.
 		for a := range 4 {
 			for k, w := range cubicWeights[a] {
 				r.b[i+a] += w * c.xy[k]
@@ -47,12 +48,12 @@ func newRegression(cells []cell) *regression {
 	return r
 }
 
-// factorize turns W'W into L and W'y into L⁻¹W'y. Without observations in some cells W'W is
+// factorize turns W'W into L, by Cholesky's method, and W'y into L⁻¹W'y. Without observations in some cells W'W is
 // singular. Adding a tiny amount everywhere makes it invertible, and changes nothing.
 func (r *regression) factorize() {
-	trace := 1e-9 * (r.n/float64(len(r.b)) + 1e-3)
+	jitter := 1e-9 * (r.n/float64(len(r.b)) + 1e-3)
 	for i := range r.b {
-		r.low[0][i] += trace
+		r.low[0][i] += jitter
 		for k := min(i, 3); k >= 0; k-- {
 			for p := k + 1; p <= min(i, 3); p++ {
 				r.low[k][i] -= r.low[p][i] * r.low[p-k][i-k]
@@ -62,12 +63,12 @@ func (r *regression) factorize() {
 				r.b[i] -= r.low[k][i] * r.b[i-k]
 			}
 		}
-		r.low[0][i] = math.Sqrt(max(r.low[0][i], trace/1e3))
+		r.low[0][i] = math.Sqrt(max(r.low[0][i], jitter/1e3))
 		r.b[i] /= r.low[0][i]
 	}
 }
 
-// mulLower stores Lx in x, mulUpper L'x.
+// mulLower stores Lx in x.
 func (r *regression) mulLower(x []float64) {
 	for i := len(x) - 1; i >= 0; i-- {
 		x[i] *= r.low[0][i]
@@ -77,6 +78,7 @@ func (r *regression) mulLower(x []float64) {
 	}
 }
 
+// mulUpper stores L'x in x.
 func (r *regression) mulUpper(x []float64) {
 	for i := range x {
 		x[i] *= r.low[0][i]
@@ -122,20 +124,23 @@ func (r *regression) shares(parts [][]float64, x, y []float64) (shares []float64
 
 // solve improves x by conjugate gradients, until Mx is b to within the tolerance.
 func (r *regression) solve(x, b []float64, tolerance float64) {
-	mp := make([]float64, len(b))
-	r.mul(mp, x)
-	left := slices.Clone(b)
-	add(left, -1, mp)
-	p, rho := slices.Clone(left), dot(left, left)
-	for end, i := dot(b, b)*tolerance*tolerance, 0; rho > end && i < 1000; i++ {
-		r.mul(mp, p)
-		a := rho / dot(p, mp)
-		add(x, a, p)
-		add(left, -a, mp)
-		next := dot(left, left)
-		scaleBy(p, next/rho)
-		add(p, 1, left)
-		rho = next
+	const maxSteps = 1000
+	product := make([]float64, len(b))
+	r.mul(product, x)
+	residual := slices.Clone(b)
+	add(residual, -1, product)
+	direction := slices.Clone(residual)
+	squaredError := dot(residual, residual)
+	goal := dot(b, b) * tolerance * tolerance
+	for step := 0; squaredError > goal && step < maxSteps; step++ {
+		r.mul(product, direction)
+		stride := squaredError / dot(direction, product)
+		add(x, stride, direction)
+		add(residual, -stride, product)
+		next := dot(residual, residual)
+		scaleBy(direction, next/squaredError)
+		add(direction, 1, residual)
+		squaredError = next
 	}
 }
 

@@ -31,6 +31,9 @@ type axis struct {
 // position returns the position of a time, in cells from the start.
 func (a axis) position(t time.Time) float64 { return float64(t.Sub(a.start)) / float64(a.step) }
 
+// cellAt returns the number of the cell that contains a time.
+func (a axis) cellAt(t time.Time) int { return int(math.Floor(a.position(t))) }
+
 // time returns the start of a cell.
 func (a axis) time(cell int) time.Time { return a.start.Add(time.Duration(cell) * a.step) }
 
@@ -57,6 +60,12 @@ type cell struct {
 	yy float64
 }
 
+// count returns the number of observations.
+func (c *cell) count() float64 { return c.x[0] }
+
+// mean returns the mean of the observations, or NaN if there are none.
+func (c *cell) mean() float64 { return c.xy[0] / c.count() }
+
 // NewSeries returns an empty series that begins at start and keeps the latest cells, each
 // step long. A day must be a multiple of the step.
 func NewSeries(start time.Time, step time.Duration, cells int) (*Series, error) {
@@ -75,8 +84,7 @@ func (s *Series) Add(at time.Time, value float64) error {
 	if !(value >= 0 && value <= math.MaxFloat32) {
 		return fmt.Errorf("value %v at %v: a load is a number from 0 to %g", value, at, math.MaxFloat32)
 	}
-	x := s.position(at)
-	i := int(math.Floor(x))
+	i := s.cellAt(at)
 	if first := s.first(); i < first {
 		return fmt.Errorf("time %v: the series begins at %v", at, s.time(first))
 	}
@@ -87,16 +95,18 @@ func (s *Series) Add(at time.Time, value float64) error {
 	for ; s.end <= i; s.end++ {
 		*s.cell(s.end) = cell{}
 	}
-	s.cell(i).add(x-float64(i), value)
+	s.cell(i).add(s.position(at)-float64(i), value)
 	return nil
 }
 
 func (c *cell) add(x, y float64) {
-	for k, p := 0, 1.0; k < len(c.x); k, p = k+1, p*x {
-		c.x[k] += p
+	power := 1.0 // x to the k
+	for k := range c.x {
+		c.x[k] += power
 		if k < len(c.xy) {
-			c.xy[k] += p * y
+			c.xy[k] += power * y
 		}
+		power *= x
 	}
 	c.yy += y * y
 }
@@ -110,7 +120,7 @@ func (s *Series) first() int { return max(0, s.end-len(s.cells)) }
 // long before it.
 func (s *Series) firstObserved() int {
 	i := s.first()
-	for i < s.end && s.cell(i).x[0] == 0 {
+	for i < s.end && s.cell(i).count() == 0 {
 		i++
 	}
 	return i

@@ -46,7 +46,8 @@ func (t *toeplitz) mul(x []float64) {
 // cross returns the product of two vectors' spectra. Its scalar product with the
 // eigenvalues of a matrix K is x'Ky.
 func (t *toeplitz) cross(x, y []float64) []float64 {
-	first, out := slices.Clone(t.transform(x)), make([]float64, len(t.values))
+	first := slices.Clone(t.transform(x))
+	out := make([]float64, len(t.values))
 	for i, v := range t.transform(y) {
 		out[i] = real(first[i])*real(v) + imag(first[i])*imag(v)
 		if i > 0 && i < len(out)-1 {
@@ -58,6 +59,7 @@ func (t *toeplitz) cross(x, y []float64) []float64 {
 
 // transform returns the spectrum of x, which is valid until the next call.
 func (t *toeplitz) transform(x []float64) []complex128 {
-	clear(t.padded[copy(t.padded, x):])
+	n := copy(t.padded, x)
+	clear(t.padded[n:])
 	return t.fft.Coefficients(t.spectrum, t.padded)
 }

@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// A Check probes a server once. It returns nil if the server responds correctly, and must return when the
+// A Check tests a server once. It returns nil if the server responds correctly, and must return when the
 // context is done. It is called again only after it has returned.
 type Check func(ctx context.Context) error
 
@@ -37,7 +37,8 @@ func TCP(addr string) Check {
 // connection. A nil configuration verifies the certificate as package tls does by default.
 func TLS(addr string, config *tls.Config) Check {
 	return func(ctx context.Context) error {
-		conn, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", addr)
+		dialer := tls.Dialer{Config: config}
+		conn, err := dialer.DialContext(ctx, "tcp", addr)
 		if err != nil {
 			return err
 		}
@@ -101,8 +102,9 @@ type Schedule struct {
 	Interval time.Duration
 	// Timeout limits each check; 0 means half the interval. A node's default check only asks the kernel, and has no limit.
 	Timeout time.Duration
-	// Fall is how many checks in a row must fail before the service is unhealthy, Rise how
-	// many must succeed before it is healthy again; 0 means 3 and 2. The very first check
+	// Fall is how many checks in a row must fail before the service is unhealthy; 0 means 3. The very first check
 	// decides at once.
-	Fall, Rise int
+	Fall int
+	// Rise is how many checks in a row must succeed before the service is healthy again; 0 means 2.
+	Rise int
 }

@@ -4,11 +4,10 @@
 // A [Registry] holds a host's resources by name, each with a [Meter] that measures its use
 // and capacity, and a [Model] that smooths or forecasts the use. It publishes them in the
 // host's reports: the four of lb.Resources in their own fields, others by name, which policies
-// find in lb.Host.NamedResources. From these,
-// and what one connection needs, follows the load factor
-// of Venkatasubramanian and Ramanathan (Load Management in Distributed Video
-// Servers, ICDCS 1997): for each resource, the demand divided by what is left, and of these
-// the largest.
+// find in lb.Host.NamedResources.
+//
+// [Registry.LoadFactor] divides what one connection needs of each resource by what is left, and takes the largest
+// result (Venkatasubramanian and Ramanathan, Load Management in Distributed Video Servers, ICDCS 1997).
 //
 //	r := resource.NewRegistry()
 //	err := r.Add(resource.Resource{Name: resource.CPU, Unit: "CPUs", Meter: resource.CPUs(), Model: &resource.EWMA{}})

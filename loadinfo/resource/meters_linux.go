@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"iter"
 	"os"
 	"path"
 	"runtime"
@@ -45,7 +46,8 @@ func (hostFiles) ReadFile(name string) ([]byte, error) {
 		case n == 0:
 			return b, nil
 		}
-		b = slices.Grow(b[:len(b)+n], 1)
+		b = b[:len(b)+n]
+		b = slices.Grow(b, 1) // a read without room would look like the end of the file
 	}
 }
 
@@ -72,7 +74,7 @@ func NetworkRate(ifname string, bytesPerSecond float64) Meter {
 // AcceptQueue returns a meter of the connections that wait to be accepted on a TCP port of
 // this network namespace. The capacity is net.core.somaxconn for each listening socket,
 // which is what package net requests.
-func AcceptQueue(port uint16) Meter { return acceptQueue{hostRoot(), port} }
+func AcceptQueue(port uint16) Meter { return acceptQueue{root: hostRoot(), port: port} }
 
 // rate turns a counter into a rate.
 type rate struct {
@@ -83,18 +85,18 @@ type rate struct {
 
 // update returns the increase per second since the last call.
 func (r *rate) update(count float64, now time.Time) (float64, error) {
-	was, at, some := r.last, r.at, r.started
-	r.last, r.at, r.started = count, now, true
-	passed := now.Sub(at).Seconds()
+	before := *r
+	*r = rate{last: count, at: now, started: true}
+	passed := now.Sub(before.at).Seconds()
 	switch {
-	case !some:
+	case !before.started:
 		return 0, errFirstSample
 	case passed <= 0:
 		return 0, fmt.Errorf("resource: no time has passed since the last sample")
-	case count < was:
-		return 0, fmt.Errorf("resource: a counter of the kernel went back from %v to %v", was, count)
+	case count < before.last:
+		return 0, fmt.Errorf("resource: a counter of the kernel went back from %v to %v", before.last, count)
 	}
-	return (count - was) / passed, nil
+	return (count - before.last) / passed, nil
 }
 
 // fuller returns the use with the larger share. A limit that does not exist has a capacity
@@ -107,9 +109,9 @@ func fuller(a, b Use) Use {
 }
 
 type cpus struct {
-	root        fs.FS
-	busy, group rate
-	idle        rate
+	root       fs.FS
+	busy, idle rate // of the host, in ticks
+	group      rate // of the control group, in seconds of processor time
 }
 
 func (m *cpus) Measure(now time.Time) (Use, error) {
@@ -117,24 +119,24 @@ func (m *cpus) Measure(now time.Time) (Use, error) {
 	if err != nil {
 		return Use{}, err
 	}
-	b, errB := m.busy.update(busy, now)
-	i, errI := m.idle.update(idle, now)
-	groups, errG := m.cgroupUse(now)
-	if err := errors.Join(errB, errI); err != nil {
+	busyRate, busyErr := m.busy.update(busy, now)
+	idleRate, idleErr := m.idle.update(idle, now)
+	group, groupErr := m.cgroupUse(now)
+	if err := errors.Join(busyErr, idleErr); err != nil {
 		return Use{}, err
 	}
-	if b+i <= 0 {
+	if busyRate+idleRate <= 0 {
 		return Use{}, fmt.Errorf("resource: /proc/stat: no ticks have passed")
 	}
 	all := float64(runtime.NumCPU())
 	if n := countCPUs(m.root); n > 0 {
 		all = n
 	}
-	host := Use{Used: all * b / (b + i), Capacity: all}
-	if errG != nil {
-		return Use{}, errG
+	host := Use{Used: all * busyRate / (busyRate + idleRate), Capacity: all}
+	if groupErr != nil {
+		return Use{}, groupErr
 	}
-	return fuller(host, groups), nil
+	return fuller(host, group), nil
 }
 
 // hostTicks returns the ticks during which all processors were busy and idle.
@@ -144,13 +146,18 @@ func (m *cpus) hostTicks() (busy, idle float64, err error) {
 		return 0, 0, err
 	}
 	ticks := parseNumbers(line)
-	if len(ticks) < 5 {
+	// The columns are user, nice, system, idle, iowait, irq, softirq and steal. Those of guests follow, but are
+	// included in user and nice.
+	const (
+		idleColumn   = 3
+		iowaitColumn = 4
+		columns      = 8
+	)
+	if len(ticks) <= iowaitColumn {
 		return 0, 0, fmt.Errorf("resource: /proc/stat: %q", line)
 	}
-	// user nice system idle iowait irq softirq steal; guest times are included in user and
-	// nice.
-	for i, t := range ticks[:min(len(ticks), 8)] {
-		if i == 3 || i == 4 {
+	for i, t := range ticks[:min(len(ticks), columns)] {
+		if i == idleColumn || i == iowaitColumn {
 			idle += t
 		} else {
 			busy += t
@@ -163,7 +170,8 @@ func (m *cpus) hostTicks() (busy, idle float64, err error) {
 func countCPUs(root fs.FS) (n float64) {
 	b, _ := fs.ReadFile(root, "proc/stat")
 	for line := range strings.Lines(string(b)) {
-		if len(line) > 3 && strings.HasPrefix(line, "cpu") && line[3] != ' ' {
+		// Each processor has a line such as "cpu0 ...". The line "cpu ..." has their sums.
+		if rest, ok := strings.CutPrefix(line, "cpu"); ok && rest != "" && rest[0] != ' ' {
 			n++
 		}
 	}
@@ -172,39 +180,48 @@ func countCPUs(root fs.FS) (n float64) {
 
 // cgroupUse returns the use of the tightest limit of the control groups, if there is one.
 func (m *cpus) cgroupUse(now time.Time) (Use, error) {
-	best, dir := 0.0, ""
+	var tightest float64 // in CPUs; 0 if there is no limit
+	var dir string       // of the group with that limit
 	for d := range cgroupDirs(m.root) {
 		f := readFields(m.root, d+"/cpu.max")
 		if len(f) != 2 || f[0] == "max" {
 			continue
 		}
-		quota, period := parseNumber(f[0]), parseNumber(f[1])
-		if quota > 0 && period > 0 && (best == 0 || quota/period < best) {
-			best, dir = quota/period, d
+		quota := parseNumber(f[0])
+		period := parseNumber(f[1])
+		isLimit := quota > 0 && period > 0
+		if !isLimit {
+			continue
+		}
+		if limit := quota / period; tightest == 0 || limit < tightest {
+			tightest = limit
+			dir = d
 		}
 	}
-	if best == 0 {
+	if tightest == 0 {
 		return Use{}, nil
 	}
 	line, err := firstLine(m.root, dir+"/cpu.stat", "usage_usec")
 	if err != nil {
 		return Use{}, err
 	}
-	used, err := m.group.update(parseNumber(strings.TrimSpace(line))/1e6, now)
-	return Use{Used: used, Capacity: best}, err
+	seconds := parseNumber(strings.TrimSpace(line)) / 1e6
+	used, err := m.group.update(seconds, now)
+	return Use{Used: used, Capacity: tightest}, err
 }
 
 type memory struct{ root fs.FS }
 
 func (m memory) Measure(time.Time) (Use, error) {
-	total, errT := meminfoBytes(m.root, "MemTotal:")
-	free, errF := meminfoBytes(m.root, "MemAvailable:")
-	if err := errors.Join(errT, errF); err != nil {
+	total, totalErr := meminfoBytes(m.root, "MemTotal:")
+	free, freeErr := meminfoBytes(m.root, "MemAvailable:")
+	if err := errors.Join(totalErr, freeErr); err != nil {
 		return Use{}, err
 	}
 	use := Use{Used: total - free, Capacity: total}
 	for d := range cgroupDirs(m.root) {
-		limit, current := readFields(m.root, d+"/memory.max"), readFields(m.root, d+"/memory.current")
+		limit := readFields(m.root, d+"/memory.max")
+		current := readFields(m.root, d+"/memory.current")
 		if len(limit) != 1 || len(current) != 1 || limit[0] == "max" {
 			continue
 		}
@@ -212,7 +229,8 @@ func (m memory) Measure(time.Time) (Use, error) {
 		if line, err := firstLine(m.root, d+"/memory.stat", "inactive_file"); err == nil {
 			cached = parseNumber(strings.TrimSpace(line))
 		}
-		use = fuller(use, Use{Used: max(parseNumber(current[0])-cached, 0), Capacity: parseNumber(limit[0])})
+		group := Use{Used: max(parseNumber(current[0])-cached, 0), Capacity: parseNumber(limit[0])}
+		use = fuller(use, group)
 	}
 	return use, nil
 }
@@ -234,6 +252,12 @@ type disk struct {
 	busy   map[string]*rate
 }
 
+// The columns of /proc/diskstats that matter here.
+const (
+	diskNameColumn = 2
+	diskBusyColumn = 12 // in milliseconds
+)
+
 func (m *disk) Measure(now time.Time) (Use, error) {
 	stats, err := fs.ReadFile(m.root, "proc/diskstats")
 	if err != nil {
@@ -241,25 +265,27 @@ func (m *disk) Measure(now time.Time) (Use, error) {
 	}
 	before := m.busy
 	m.busy = map[string]*rate{} // without the disks that are gone
-	most, found := -1.0, fmt.Errorf("resource: /proc/diskstats: no disk %s", m.device)
+	busiest := -1.0
+	whyUnknown := fmt.Errorf("resource: /proc/diskstats: no disk %s", m.device)
 	for line := range strings.Lines(string(stats)) {
-		// major minor name, reads: 4 numbers, writes: 4, in flight, milliseconds busy
 		f := strings.Fields(line)
-		if len(f) < 13 || !m.isMeasured(f[2]) {
+		if len(f) <= diskBusyColumn || !m.isMeasured(f[diskNameColumn]) {
 			continue
 		}
-		m.busy[f[2]] = cmp.Or(before[f[2]], new(rate))
-		share, err := m.busy[f[2]].update(parseNumber(f[12])/1000, now)
+		name := f[diskNameColumn]
+		busySeconds := parseNumber(f[diskBusyColumn]) / 1000
+		m.busy[name] = cmp.Or(before[name], new(rate))
+		share, err := m.busy[name].update(busySeconds, now)
 		if err != nil {
-			found = err
+			whyUnknown = err
 			continue
 		}
-		most = max(most, share)
+		busiest = max(busiest, share)
 	}
-	if most < 0 {
-		return Use{}, found
+	if busiest < 0 {
+		return Use{}, whyUnknown
 	}
-	return Use{Used: min(most, 1), Capacity: 1}, nil // ticks are rounded
+	return Use{Used: min(busiest, 1), Capacity: 1}, nil // ticks are rounded
 }
 
 // isMeasured reports whether a device should be measured: a whole disk, not one backed by
@@ -294,33 +320,43 @@ func (m *network) Measure(now time.Time) (Use, error) {
 		return Use{}, errors.New("resource: there is no default route: name the interface")
 	}
 	if name != m.last {
-		m.rx, m.tx, m.last = rate{}, rate{}, name
+		m.rx = rate{}
+		m.tx = rate{}
+		m.last = name
 	}
 	dir := "sys/class/net/" + name
-	in, out := readFields(m.root, dir+"/statistics/rx_bytes"), readFields(m.root, dir+"/statistics/tx_bytes")
+	in := readFields(m.root, dir+"/statistics/rx_bytes")
+	out := readFields(m.root, dir+"/statistics/tx_bytes")
 	if len(in) != 1 || len(out) != 1 {
 		return Use{}, fmt.Errorf("resource: no statistics of interface %q", name)
 	}
-	rx, errR := m.rx.update(parseNumber(in[0]), now)
-	tx, errT := m.tx.update(parseNumber(out[0]), now)
+	rx, rxErr := m.rx.update(parseNumber(in[0]), now)
+	tx, txErr := m.tx.update(parseNumber(out[0]), now)
 	capacity := m.capacity
 	if capacity <= 0 {
 		if speed := readFields(m.root, dir+"/speed"); len(speed) == 1 {
-			capacity = parseNumber(speed[0]) * 1e6 / 8
+			capacity = parseNumber(speed[0]) * 1e6 / 8 // from Mbit/s
 		}
 	}
 	if !(capacity > 0) {
 		return Use{}, fmt.Errorf("resource: interface %q does not report its speed: set it", name)
 	}
-	return Use{Used: max(rx, tx), Capacity: capacity}, errors.Join(errR, errT)
+	return Use{Used: max(rx, tx), Capacity: capacity}, errors.Join(rxErr, txErr)
 }
 
 // defaultInterface returns the interface of the IPv4 default route, or "".
 func defaultInterface(root fs.FS) string {
+	const (
+		nameColumn        = 0
+		destinationColumn = 1
+		maskColumn        = 7
+		zero              = "00000000"
+	)
 	b, _ := fs.ReadFile(root, "proc/net/route")
 	for line := range strings.Lines(string(b)) {
-		if f := strings.Fields(line); len(f) >= 8 && f[1] == "00000000" && f[7] == "00000000" {
-			return f[0]
+		f := strings.Fields(line)
+		if len(f) > maskColumn && f[destinationColumn] == zero && f[maskColumn] == zero {
+			return f[nameColumn]
 		}
 	}
 	return ""
@@ -333,6 +369,13 @@ type acceptQueue struct {
 
 // listenState is the state of listening sockets in /proc/net/tcp, which come first there.
 const listenState = "0A"
+
+// The columns of /proc/net/tcp that matter here. Their numbers are hexadecimal.
+const (
+	localColumn  = 1 // address:port
+	stateColumn  = 3
+	queuesColumn = 4 // send:receive; a listener's receive queue is its accept queue
+)
 
 func (m acceptQueue) Measure(time.Time) (Use, error) {
 	depth := readFields(m.root, "proc/sys/net/core/somaxconn")
@@ -362,16 +405,15 @@ func (m acceptQueue) countListeners(file string) (waiting float64, sockets int, 
 	defer f.Close()
 	lines := bufio.NewScanner(f)
 	for lines.Scan() {
-		// number: local_address:port remote state tx_queue:rx_queue ...
-		f := strings.Fields(lines.Text())
-		if len(f) < 5 || f[0] == "sl" {
+		fields := strings.Fields(lines.Text())
+		if len(fields) <= queuesColumn || fields[0] == "sl" { // "sl" begins the heading
 			continue
 		}
-		if f[3] != listenState {
+		if fields[stateColumn] != listenState {
 			break
 		}
-		_, port, _ := strings.Cut(f[1], ":")
-		_, queue, _ := strings.Cut(f[4], ":")
+		_, port, _ := strings.Cut(fields[localColumn], ":")
+		_, queue, _ := strings.Cut(fields[queuesColumn], ":")
 		if n, err := strconv.ParseUint(port, 16, 16); err != nil || uint16(n) != m.port {
 			continue
 		}
@@ -387,7 +429,7 @@ func (m acceptQueue) countListeners(file string) (waiting float64, sockets int, 
 
 // cgroupDirs yields the directories of this process's control groups (version 2), from its own up to the
 // root.
-func cgroupDirs(root fs.FS) func(yield func(dir string) bool) {
+func cgroupDirs(root fs.FS) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		b, _ := fs.ReadFile(root, "proc/self/cgroup")
 		for line := range strings.Lines(string(b)) {
@@ -396,11 +438,11 @@ func cgroupDirs(root fs.FS) func(yield func(dir string) bool) {
 				continue
 			}
 			// In a cgroup namespace, the root has limits too.
-			own = path.Join("/", own)
-			for yield("sys/fs/cgroup"+strings.TrimSuffix(own, "/")) && own != "/" {
-				own = path.Dir(own)
+			for group := path.Join("/", own); ; group = path.Dir(group) {
+				if !yield(path.Join("sys/fs/cgroup", group)) || group == "/" {
+					return
+				}
 			}
-			return
 		}
 	}
 }

@@ -43,9 +43,12 @@ func (m *cpus) Measure(time.Time) (Use, error) {
 	if s[0].Value.Kind() != metrics.KindFloat64 || s[1].Value.Kind() != metrics.KindFloat64 {
 		return Use{}, errors.New("resource: the Go runtime does not report the use of processors")
 	}
-	total, idle := s[0].Value.Float64(), s[1].Value.Float64()
-	all, unused := total-m.total, idle-m.idle
-	m.total, m.idle = total, idle
+	total := s[0].Value.Float64()
+	idle := s[1].Value.Float64()
+	all := total - m.total
+	unused := idle - m.idle
+	m.total = total
+	m.idle = idle
 	if all <= 0 || total == all { // no garbage collection since the last sample, or this is the first one
 		return Use{}, errFirstSample
 	}

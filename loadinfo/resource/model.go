@@ -22,7 +22,7 @@ type lastValue struct {
 }
 
 // Observe implements Model.
-func (m *lastValue) Observe(x float64, _ time.Time) { m.x, m.started = x, true }
+func (m *lastValue) Observe(x float64, _ time.Time) { *m = lastValue{x: x, started: true} }
 
 // Forecast implements Model.
 func (m *lastValue) Forecast(time.Time) (mean, deviation float64) {
@@ -38,9 +38,9 @@ type EWMA struct {
 	// Memory is the age at which a sample's weight is 1/e; 0 means 5 s.
 	Memory time.Duration
 
-	mean, square float64 // of x and of (x-mean)
-	last         time.Time
-	started      bool
+	mean, variance float64
+	last           time.Time
+	started        bool
 }
 
 // ewmaMemory smooths the scheduler's noise, but follows a sudden load within seconds.
@@ -49,13 +49,15 @@ const ewmaMemory = 5 * time.Second
 // Observe implements Model.
 func (m *EWMA) Observe(x float64, at time.Time) {
 	if !m.started {
-		m.mean, m.last, m.started = x, at, true
+		m.mean = x
+		m.last = at
+		m.started = true
 		return
 	}
 	keep := decayWeight(at.Sub(m.last), m.Memory, ewmaMemory)
 	d := x - m.mean
 	m.mean += (1 - keep) * d
-	m.square = keep * (m.square + (1-keep)*d*d)
+	m.variance = keep * (m.variance + (1-keep)*d*d)
 	m.last = at
 }
 
@@ -72,7 +74,7 @@ func (m *EWMA) Forecast(time.Time) (mean, deviation float64) {
 	if !m.started {
 		return math.NaN(), math.NaN()
 	}
-	return m.mean, math.Sqrt(m.square)
+	return m.mean, math.Sqrt(m.variance)
 }
 
 // AR1 fits an autoregressive process of order 1, x' - mean = r (x - mean) + noise, to
@@ -85,12 +87,12 @@ type AR1 struct {
 	// takes a few hundred samples to estimate a correlation.
 	Memory float64
 
-	n              float64 // number of samples, faded
+	n              float64 // the sum of the samples' weights
 	mean, variance float64
-	covariance     float64 // of successive samples
-	x              float64
-	last           time.Time
-	period         float64 // between samples, faded mean, in seconds
+	covariance     float64   // of successive samples
+	x              float64   // the last sample
+	last           time.Time // when it was taken
+	period         float64   // the moving average of the time between samples, in seconds
 	samples        int
 }
 
@@ -104,14 +106,17 @@ func (m *AR1) Observe(x float64, at time.Time) {
 	}
 	m.n = m.n*math.Exp(-1/memory) + 1
 	share := 1 / m.n // like a plain mean at first, then like an EWMA
-	before, d := m.x-m.mean, x-m.mean
-	m.mean += share * d
-	m.variance += share * (d*(x-m.mean) - m.variance)
+	lastOffset := m.x - m.mean
+	offset := x - m.mean
+	m.mean += share * offset
+	m.variance += share * (offset*(x-m.mean) - m.variance)
 	if m.samples > 0 {
-		m.covariance += share * (before*(x-m.mean) - m.covariance)
-		m.period += (at.Sub(m.last).Seconds() - m.period) / float64(min(m.samples, int(memory)))
+		m.covariance += share * (lastOffset*(x-m.mean) - m.covariance)
+		gap := at.Sub(m.last).Seconds()
+		m.period += (gap - m.period) / float64(min(m.samples, int(memory)))
 	}
-	m.x, m.last = x, at
+	m.x = x
+	m.last = at
 	m.samples++
 }
 

@@ -110,22 +110,24 @@ func NewRegistry() *Registry {
 
 // Add adds a resource, or replaces one with the same name. It fails if a field is invalid, or if a report has
 // no room for another named resource.
-func (r *Registry) Add(x Resource) error {
+func (r *Registry) Add(res Resource) error {
 	switch {
-	case len(x.Name) == 0 || len(x.Name) > reports.MaxResourceNameLen || !utf8.ValidString(x.Name):
-		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", x.Name, reports.MaxResourceNameLen)
-	case x.Meter == nil:
-		return fmt.Errorf("resource: Resource.Meter of %q is nil", x.Name)
+	case len(res.Name) == 0 || len(res.Name) > reports.MaxResourceNameLen || !utf8.ValidString(res.Name):
+		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", res.Name, reports.MaxResourceNameLen)
+	case res.Meter == nil:
+		return fmt.Errorf("resource: Resource.Meter of %q is nil", res.Name)
 	}
-	if x.Model == nil {
-		x.Model = &lastValue{}
+	if res.Model == nil {
+		res.Model = &lastValue{}
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, known := r.resources[x.Name]; !known && !isStandard(x.Name) && r.countNamed() >= reports.MaxNamedResources {
-		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, reports.MaxNamedResources)
+	_, replaces := r.resources[res.Name]
+	needsRoom := !replaces && !isStandard(res.Name)
+	if needsRoom && r.countNamed() >= reports.MaxNamedResources {
+		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", res.Name, reports.MaxNamedResources)
 	}
-	r.resources[x.Name] = &entry{Resource: x, err: errUnsampled}
+	r.resources[res.Name] = &entry{Resource: res, err: errUnsampled}
 	return nil
 }
 
@@ -156,11 +158,13 @@ func (r *Registry) Sample(now time.Time) {
 	defer r.sampling.Unlock()
 	for _, e := range r.entries() {
 		use, err := e.Meter.Measure(now)
-		if err == nil && !(use.Capacity > 0 && use.Used >= 0) { // NaN too
+		isPlausible := use.Capacity > 0 && use.Used >= 0 // false for NaN
+		if err == nil && !isPlausible {
 			err = fmt.Errorf("resource: %q: meter says that %v of %v is used", e.Name, use.Used, use.Capacity)
 		}
 		r.mu.Lock()
-		e.use, e.err = use, err
+		e.use = use
+		e.err = err
 		if err == nil {
 			e.at = now
 			e.Model.Observe(use.Used, now)
@@ -176,7 +180,7 @@ func (r *Registry) entries() []*entry {
 	for _, e := range r.resources {
 		list = append(list, e)
 	}
-	slices.SortFunc(list, func(a, table *entry) int { return cmp.Compare(a.Name, table.Name) })
+	slices.SortFunc(list, func(a, b *entry) int { return cmp.Compare(a.Name, b.Name) })
 	return list
 }
 
@@ -192,13 +196,14 @@ func (r *Registry) Readings(now time.Time) []Reading {
 }
 
 func (e *entry) read(now time.Time) Reading {
-	x := Reading{Name: e.Name, Unit: e.Unit, Use: e.use, Age: max(now.Sub(e.at), 0), Err: e.err}
+	reading := Reading{Name: e.Name, Unit: e.Unit, Err: e.err}
 	if e.err != nil {
-		x.Use, x.Age = Use{}, 0
-		return x
+		return reading
 	}
-	x.Forecast, x.Deviation = e.Model.Forecast(now)
-	return x
+	reading.Use = e.use
+	reading.Age = max(now.Sub(e.at), 0)
+	reading.Forecast, reading.Deviation = e.Model.Forecast(now)
+	return reading
 }
 
 // LoadFactor returns how close one more connection brings this host to its limits: the largest
@@ -230,9 +235,9 @@ func (r *Registry) LoadFactor(demands map[string]float64, now time.Time) (factor
 func (r *Registry) publish(table *reports.Table, now time.Time) error {
 	standard := reports.UnknownResources
 	var named []lb.NamedResource
-	for _, x := range r.Readings(now) {
-		share := float32(x.Share())
-		switch x.Name {
+	for _, reading := range r.Readings(now) {
+		share := float32(reading.Share())
+		switch reading.Name {
 		case CPU:
 			standard.CPU = share
 		case Memory:
@@ -242,7 +247,7 @@ func (r *Registry) publish(table *reports.Table, now time.Time) error {
 		case Network:
 			standard.Network = share
 		default:
-			named = append(named, lb.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
+			named = append(named, lb.NamedResource{Name: reading.Name, Used: share, Capacity: uint64(reading.Capacity), Age: reading.Age})
 		}
 	}
 	table.SetResources(standard)
@@ -270,12 +275,12 @@ func (r *Registry) Run(ctx context.Context, table *loadinfo.Table, period time.D
 		}
 		now := time.Now()
 		r.Sample(now)
-		for _, x := range r.Readings(now) {
-			failed := x.Err != nil && !errors.Is(x.Err, errFirstSample)
-			if failed && !failing[x.Name] {
-				slog.Warn("resource: use is unknown", "name", x.Name, "err", x.Err)
+		for _, reading := range r.Readings(now) {
+			failed := reading.Err != nil && !errors.Is(reading.Err, errFirstSample)
+			if failed && !failing[reading.Name] {
+				slog.Warn("resource: use is unknown", "name", reading.Name, "err", reading.Err)
 			}
-			failing[x.Name] = failed
+			failing[reading.Name] = failed
 		}
 		if err := r.publish(table.Reports(), now); err != nil {
 			return err

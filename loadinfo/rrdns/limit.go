@@ -13,13 +13,14 @@ import (
 type limiter struct {
 	seed   maphash.Seed
 	cells  [4096]*rate.Limiter
-	parity atomic.Uint32
+	parity atomic.Uint32 // counts the calls of shouldSlip
 }
 
 func newLimiter(perSecond int) *limiter {
 	l := &limiter{seed: maphash.MakeSeed()}
+	burst := 2*min(perSecond, 1<<29) + 1 // limited so that it fits an int of 32 bits
 	for i := range l.cells {
-		l.cells[i] = rate.NewLimiter(rate.Limit(perSecond), 2*min(perSecond, 1<<29)+1)
+		l.cells[i] = rate.NewLimiter(rate.Limit(perSecond), burst)
 	}
 	return l
 }

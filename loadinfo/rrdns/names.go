@@ -20,7 +20,8 @@ func (c *Config) validateNames() error {
 	if longest := len(hostmasterPrefix + dns.Fqdn(c.Name)); longest > maxDomain {
 		return invalid("Name", "%.20q... is %d bytes too long: it must leave room for names under it", c.Name, longest-maxDomain)
 	}
-	zone, seen := dns.CanonicalName(c.Name), map[string]bool{}
+	zone := dns.CanonicalName(c.Name)
+	seen := map[string]bool{}
 	for _, name := range c.NameServers {
 		if err := validateHostName("NameServers", name); err != nil {
 			return err
@@ -34,9 +35,12 @@ func (c *Config) validateNames() error {
 		}
 		seen[name] = true
 	}
-	switch _, ok := dns.IsDomainName(c.Hostmaster); {
-	case c.Hostmaster == "":
-	case !ok:
+	if c.Hostmaster == "" {
+		return nil
+	}
+	_, isDomain := dns.IsDomainName(c.Hostmaster)
+	switch {
+	case !isDomain:
 		return invalid("Hostmaster", "%q is not the name of a domain", c.Hostmaster)
 	case strings.Contains(c.Hostmaster, "@"):
 		return invalid("Hostmaster", "%q: write a dot instead of the @", c.Hostmaster)
@@ -44,18 +48,24 @@ func (c *Config) validateNames() error {
 	return nil
 }
 
-// validateHostName returns what is wrong with the name of one or several hosts: RFC 1123, section
-// 2.1, and also underscores, which some people use.
+// validateHostName returns what is wrong with a host name. It allows what RFC 1123, section 2.1, does, and also
+// underscores, which some people use.
 func validateHostName(field, name string) error {
 	if _, err := netip.ParseAddr(name); err == nil {
 		return invalid(field, "%q is an address: give a name", name)
 	}
-	if _, ok := dns.IsDomainName(name); !ok || strings.Trim(name, ".") == "" || strings.ContainsFunc(name, isInvalidInHostName) {
+	_, isDomain := dns.IsDomainName(name)
+	isRoot := strings.Trim(name, ".") == ""
+	if !isDomain || isRoot || strings.ContainsFunc(name, isInvalidInHostName) {
 		return invalid(field, "%q is not the name of a domain: letters, digits and hyphens between dots", name)
 	}
 	return nil
 }
 
 func isInvalidInHostName(r rune) bool {
-	return r != '.' && r != '-' && r != '_' && (r < '0' || r > '9') && (r < 'a' || r > 'z') && (r < 'A' || r > 'Z')
+	switch {
+	case 'a' <= r && r <= 'z', 'A' <= r && r <= 'Z', '0' <= r && r <= '9':
+		return false
+	}
+	return !strings.ContainsRune(".-_", r)
 }

@@ -57,7 +57,7 @@ func addEDNS(m *dns.Msg, opt *dns.OPT) {
 
 // acceptQueries lets all queries through, so that ServeDNS refuses and counts invalid ones.
 func acceptQueries(h dns.Header) dns.MsgAcceptAction {
-	const response = 1 << 15
+	const response = 1 << 15 // the header's bit QR
 	if h.Bits&response != 0 {
 		return dns.MsgIgnore
 	}
@@ -96,8 +96,8 @@ func countOPT(q *dns.Msg) (n int) {
 
 func (s *Server) resolve(m *dns.Msg, q dns.Question) {
 	name := strings.ToLower(q.Name)
-	if q.Qclass != dns.ClassINET || !dns.IsSubDomain(s.zone, name) ||
-		q.Qtype == dns.TypeAXFR || q.Qtype == dns.TypeIXFR {
+	isZoneTransfer := q.Qtype == dns.TypeAXFR || q.Qtype == dns.TypeIXFR
+	if q.Qclass != dns.ClassINET || !dns.IsSubDomain(s.zone, name) || isZoneTransfer {
 		s.stats.refused.Add(1)
 		m.Rcode = dns.RcodeRefused
 		return
@@ -136,8 +136,9 @@ func (s *Server) answerApex(m *dns.Msg, q dns.Question, v *view) {
 	case dns.TypeNS:
 		m.Answer = s.ns
 		if len(s.cfg.NameServers) == 0 {
-			m.Extra = append(v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeA}),
-				v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeAAAA})...)
+			glue4 := v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeA})
+			glue6 := v.localRecords(dns.Question{Name: s.ownServer(), Qtype: dns.TypeAAAA})
+			m.Extra = append(glue4, glue6...)
 		}
 	case dns.TypeANY:
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: s.header(dns.TypeHINFO), Cpu: "RFC8482"}}

@@ -50,7 +50,8 @@ const (
 	defaultMax  = 8
 	defaultRate = 200
 	// Default names of this server and its mailbox, before the cluster's name.
-	serverPrefix, hostmasterPrefix = "ns.", "hostmaster."
+	serverPrefix     = "ns."
+	hostmasterPrefix = "hostmaster."
 	// ednsSize is the largest UDP payload to send or accept, in bytes: it fits any path
 	// (DNS flag day 2020).
 	ednsSize = 1232
@@ -66,7 +67,7 @@ type Server struct {
 	limiter *limiter
 	rand    *rand.Rand // tests replace it with a seeded one
 	view    atomic.Pointer[view]
-	refresh sync.Mutex
+	refresh sync.Mutex // held while a view is built
 	stats   counts
 }
 
@@ -110,7 +111,12 @@ func New(cfg Config) (*Server, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	s := &Server{cfg: cfg, zone: dns.CanonicalName(cfg.Name), limiter: newLimiter(cfg.Rate), rand: rand.New(globalSource{})}
+	s := &Server{
+		cfg:     cfg,
+		zone:    dns.CanonicalName(cfg.Name),
+		limiter: newLimiter(cfg.Rate),
+		rand:    rand.New(globalSource{}),
+	}
 	names := cfg.NameServers
 	if len(names) == 0 {
 		names = []string{s.ownServer()}
@@ -123,7 +129,9 @@ func New(cfg Config) (*Server, error) {
 		hostmaster = hostmasterPrefix + s.zone
 	}
 	s.soa = &dns.SOA{
-		Hdr: s.header(dns.TypeSOA), Ns: dns.CanonicalName(names[0]), Mbox: dns.CanonicalName(hostmaster),
+		Hdr:  s.header(dns.TypeSOA),
+		Ns:   dns.CanonicalName(names[0]),
+		Mbox: dns.CanonicalName(hostmaster),
 		// There are no zone transfers; the numbers are the ones that RFC 1912 recommends.
 		Serial: 1, Refresh: 1200, Retry: 180, Expire: 1209600, Minttl: s.ttl(),
 	}
@@ -197,7 +205,9 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 	servers := []*dns.Server{
 		{PacketConn: conn, UDPSize: ednsSize},
 		{
-			Listener: connlimit.Listener(listener, maxConns), IdleTimeout: func() time.Duration { return idleTimeout }, ReadTimeout: idleTimeout,
+			Listener:      connlimit.Listener(listener, maxConns),
+			IdleTimeout:   func() time.Duration { return idleTimeout },
+			ReadTimeout:   idleTimeout,
 			MaxTCPQueries: -1, // closing while the client has sent more would reset the connection, and lose responses
 		},
 	}
@@ -206,12 +216,13 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 	var serving, started sync.WaitGroup
 	for _, server := range servers {
 		started.Add(1)
-		once := sync.OnceFunc(started.Done)
-		server.NotifyStartedFunc = once
-		server.Handler, server.MsgAcceptFunc = s, acceptQueries
+		markStarted := sync.OnceFunc(started.Done)
+		server.NotifyStartedFunc = markStarted
+		server.Handler = s
+		server.MsgAcceptFunc = acceptQueries
 		server.MsgInvalidFunc = func([]byte, error) { s.stats.invalid.Add(1) }
 		serving.Go(func() {
-			defer once()
+			defer markStarted() // a server that fails may never have started
 			if err := server.ActivateAndServe(); err != nil && ctx.Err() == nil {
 				cancel(fmt.Errorf("rrdns: %w: %w", errSocket, err))
 			}

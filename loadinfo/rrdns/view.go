@@ -54,27 +54,31 @@ func (s *Server) currentView(now time.Time) *view {
 func (s *Server) buildView(now time.Time) *view {
 	v := &view{made: now, index: map[netip.Addr]int{}, ttl: s.ttl()}
 	members := s.cfg.Table.Reports().Members(now)
-	best := reports.Draining // the best state of any host; hosts in worse states are left out
+	bestRank := neverListed // only the hosts in the best state that any host has are listed
 	for _, m := range members {
-		if isListable(m) && rank(m.State) < rank(best) {
-			best = m.State
+		if isListable(m) {
+			bestRank = min(bestRank, rank(m.State))
 		}
 		if m.Local {
 			v.local = uniqueAddrs(m.Frontends)
 		}
 	}
 	for _, m := range members {
-		if isListable(m) && m.State == best && best != reports.Draining {
+		if isListable(m) && rank(m.State) == bestRank {
 			v.add(m, s.zone)
 		}
 	}
 	return v
 }
 
-func isListable(m reports.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
+func isListable(m reports.Member) bool {
+	return m.Weight > 0 && len(m.Frontends) > 0 && rank(m.State) != neverListed
+}
 
-// rank orders the states in which answers may include a host. Draining stands for all other
-// states.
+// neverListed is the rank of the states in which no answer includes a host.
+const neverListed = math.MaxInt
+
+// rank orders the states in which answers may include a host. The best state has the lowest rank.
 func rank(s reports.State) int {
 	switch s {
 	case reports.Up:
@@ -84,7 +88,7 @@ func rank(s reports.State) int {
 	case reports.Joining:
 		return 2
 	}
-	return 3
+	return neverListed
 }
 
 // add adds a host. If several hosts share a frontend, it has the weight of all, since a set of records must
@@ -148,8 +152,8 @@ func pick(r *rand.Rand, from []address, n int, weighted bool) []dns.RR {
 		}
 		return out
 	}
-	// An ordered random sample, by a Fisher-Yates shuffle of a virtual list: moved has the
-	// places where it differs from the real one.
+	// These are the first n steps of a Fisher-Yates shuffle. The list is shared and must not change, so moved records
+	// which of its elements the shuffle has put at a place.
 	moved := make(map[int]int, n)
 	at := func(i int) int {
 		if j, ok := moved[i]; ok {
@@ -174,7 +178,7 @@ func weightedSample(r *rand.Rand, from []address, n int) []address {
 	}
 	list := make([]drawn, len(from))
 	for i, x := range from {
-		list[i] = drawn{x, -math.Log(1-r.Float64()) / x.weight}
+		list[i] = drawn{address: x, key: -math.Log(1-r.Float64()) / x.weight}
 	}
 	slices.SortFunc(list, func(a, b drawn) int { return cmp.Compare(a.key, b.key) })
 	out := make([]address, n)
