@@ -18,7 +18,7 @@ import (
 )
 
 // A balancer is a snapshot, its constraints and the picker built from it. peers has the peer of each host in
-// the snapshot, and 0 for this host and for hosts that are not peers.
+// the snapshot, and ThisHost for this host and for hosts that are not peers.
 type balancer struct {
 	*choice.Constraints
 	snap   *lb.Snapshot
@@ -35,7 +35,7 @@ func (c *balancer) pick(flow lb.Flow, now time.Duration) (peer PeerID, refused b
 	if chosen.Action == lb.Redirect {
 		return c.peers[chosen.Host], false
 	}
-	return 0, chosen.Action == lb.Refuse
+	return ThisHost, chosen.Action == lb.Refuse
 }
 
 // recoverPanic must be deferred wherever the policy's code runs. Users write policies, and their
@@ -130,7 +130,7 @@ func (c *balancer) localIsEligible() bool { return c.self >= 0 && c.snap.Hosts[c
 
 // indexOf returns the index of a host in the snapshot, or -1.
 func (c *balancer) indexOf(host PeerID) int {
-	if host == 0 {
+	if host == ThisHost {
 		return c.self
 	}
 	return slices.Index(c.peers, host)
@@ -154,7 +154,7 @@ func (c *balancer) findID(id string) *choice.Candidate {
 
 // findCandidate returns the host that a peer is, or nil.
 func (pl placer) findCandidate(peer PeerID) *choice.Candidate {
-	if peer == 0 {
+	if peer == ThisHost {
 		return pl.balancer.findID("")
 	}
 	if to := pl.view.peer(peer); to != nil {
@@ -166,10 +166,10 @@ func (pl placer) findCandidate(peer PeerID) *choice.Candidate {
 // findUsable returns the peer of a host, which may be nil, and whether a flow can go there now.
 func (pl placer) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo bool) {
 	if host == nil {
-		return 0, false
+		return NoPeer, false
 	}
 	if host.ID == "" {
-		return 0, host.Usable
+		return ThisHost, host.Usable
 	}
 	peer = pl.view.ids[host.ID]
 	return peer, host.Usable && pl.canServe(j, peer)

@@ -18,14 +18,14 @@ func (bd *binder) bindFlow(p *Packet, j *job, peer PeerID, isRelayed bool) PeerI
 	if !isBound {
 		if bd.balancer.LocalExcluded && !bd.isDirect(j) {
 			bd.refuseFlow(p, j)
-			return 0
+			return ThisHost
 		}
 		bd.engine.store.serveHere(bd, p, j)
 	}
 
 	switch {
 	case isRepeated: // the flow was counted at its first packet
-	case peer == 0:
+	case peer == ThisHost:
 		j.service.count.served.Add(1)
 		j.service.grantLocalQuota()
 	default:
@@ -44,7 +44,7 @@ func (bd *binder) unbindFlow(j *job, b *binding) {
 	if b.entry != nil {
 		bd.view.countClosed(b.entry)
 		j.shard.Delete(b.entry)
-	} else if b.Peer != 0 || b.Relayed {
+	} else if b.Peer != ThisHost || b.Relayed {
 		j.await(func() { bd.engine.store.Delete(&b.FlowRecord) })
 	}
 }
@@ -86,7 +86,7 @@ func (bd *binder) setRelayed(j *job, b *binding) {
 // An Offload does so already, since the flow was bound as a relayed one.
 func (bd *binder) watchLocalFlow(j *job) {
 	entry := j.shard.Lookup(j.key, *j.hash)
-	if entry == nil || !bd.engine.hasInnerTuple(0) {
+	if entry == nil || !bd.engine.hasInnerTuple(ThisHost) {
 		return
 	}
 	bd.engine.setTwinFlag(entry, flagRelayed, true)
@@ -105,7 +105,7 @@ func (bd *binder) watchLocalFlow(j *job) {
 // unwatchFlow leaves a flow that this host serves to the kernel once its handshake is over, so that it does not depend
 // on the router. A flow to a peer stays relayed, since its direct replies may not get through.
 func (bd *binder) unwatchFlow(j *job, b *binding) {
-	if b.Peer != 0 {
+	if b.Peer != ThisHost {
 		return
 	}
 	if b.entry == nil {

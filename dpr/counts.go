@@ -56,7 +56,7 @@ func (e *Engine) attachCounters(v *view) {
 	kept := make(map[*flowcount.Counters]bool)
 	for slot := range v.peers {
 		p := &v.peers[slot]
-		if p.id == 0 {
+		if p.id == NoPeer {
 			continue
 		}
 		count := make([]*flowCounters, len(v.services))

@@ -158,7 +158,7 @@ func (c *callState) freeFragment(f *heldFragment, r *route) {
 		d.verdict = ToEngine
 		d.route = *r
 	}
-	isUnwanted := r == nil && f.peer != 0
+	isUnwanted := r == nil && f.peer != FromDevice
 	if isUnwanted || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
 		c.count[firstReason+int(dropFragmentLost)]++
 	}

@@ -106,7 +106,7 @@ type flowRecord struct {
 	Service string
 	// Proto (not promised) is the service's protocol.
 	Proto Proto
-	// Peer (not promised) serves the flow; 0 is this host.
+	// Peer (not promised) serves the flow, and may be ThisHost.
 	Peer PeerID
 	// ISN (not promised) is the sequence number of the client's SYN. During the handshake, a reset outside the window
 	// replaces it, and so does a relayed reply that will cause such a reset.

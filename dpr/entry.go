@@ -20,7 +20,7 @@ import (
 
 func stateOf(e *flowtable.Entry) flowstate.State { return flowstate.State(e.Class()) }
 
-// hostOf returns the host that serves a flow; 0 is this one.
+// hostOf returns the peer that serves a flow, or ThisHost.
 func hostOf(e *flowtable.Entry) PeerID { return PeerID(e.Peer()) }
 
 // The flags of a flow.

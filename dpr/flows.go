@@ -74,7 +74,7 @@ func (v *view) describeOffloaded(f *FlowRecord) FlowInfo {
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
 	} else {
-		flow.PeerGone = f.Peer != 0
+		flow.PeerGone = f.Peer != ThisHost
 	}
 	return flow
 }
@@ -101,7 +101,7 @@ func (v *view) describeEntry(e *flowtable.Entry) (FlowInfo, bool) {
 	if p := v.peer(hostOf(e)); p != nil {
 		f.Peer = p.name
 	} else {
-		f.PeerGone = e.Peer() != 0
+		f.PeerGone = hostOf(e) != ThisHost
 	}
 	return f, true
 }

@@ -61,7 +61,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 	random := pl.policyFlow(j).Conn >> 16 // policies use the lower bits
 	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
 		isSilent := func(guess *choice.Guess, _ PeerID) bool { return guess.Kind == choice.NoHandshake }
-		if peer := pl.findEjected(j, random/share, isSilent); peer != 0 {
+		if peer := pl.findEjected(j, random/share, isSilent); peer != NoPeer {
 			return placement{peer: peer, outcome: onTrial, isWatched: true}, true
 		}
 	}
@@ -74,14 +74,14 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 			}
 			return guess.Kind == choice.ServerFails
 		}
-		if peer := pl.findEjected(j, uint64(n/trialShare), canTry); peer != 0 {
+		if peer := pl.findEjected(j, uint64(n/trialShare), canTry); peer != NoPeer {
 			return placement{peer: peer}, true
 		}
 	}
 	return placement{}, false
 }
 
-// findEjected returns an ejected peer that can serve a flow and fits a condition, or 0. It looks from a position on.
+// findEjected returns an ejected peer that can serve a flow and fits a condition, or NoPeer. It looks from a position on.
 func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerID) bool) PeerID {
 	guesses := pl.balancer.Guesses
 	for i := range guesses {
@@ -93,10 +93,10 @@ func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerI
 			return peer
 		}
 	}
-	return 0
+	return NoPeer
 }
 
-// chooseLastResort returns an ejected peer for a flow that no other host can serve, or 0. The node heeds a guess only
+// chooseLastResort returns an ejected peer for a flow that no other host can serve, or NoPeer. The node heeds a guess only
 // while it knows of another host, but that host may have refused this very flow.
 func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
 	return pl.findEjected(j, *j.hash, func(_ *choice.Guess, peer PeerID) bool { return !slices.Contains(tried, peer) })

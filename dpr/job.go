@@ -75,7 +75,7 @@ func (c *callState) findBinding(j *job, entry *flowtable.Entry) *binding {
 		b.ISN = tcpFlow{entry}.clientISN()
 		b.Relayed = entry.Flags()&flagRelayed != 0
 	default:
-		b.Peer = 0
+		b.Peer = ThisHost
 		b.State = flowstate.Closed
 	}
 	return b

@@ -27,7 +27,7 @@ func (offloadStore) findOffloaded(bd *binder, j *job) *binding {
 		return b
 	}
 	// The late packets of a closed flow still go to its peer. A SYN begins another flow.
-	if b.Peer != 0 && !isSYN(j.hdr) {
+	if b.Peer != ThisHost && !isSYN(j.hdr) {
 		return b
 	}
 	return nil
@@ -35,8 +35,8 @@ func (offloadStore) findOffloaded(bd *binder, j *job) *binding {
 
 func (o offloadStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	isTCP := j.hdr.Proto == header.ProtoTCP
-	if peer == 0 && isTCP && !isRelayed { // the kernel has its socket
-		return 0, false, false
+	if peer == ThisHost && isTCP && !isRelayed { // the kernel has its socket
+		return ThisHost, false, false
 	}
 	f := flowRecordOf(j)
 	f.Peer = peer
@@ -51,7 +51,7 @@ func (o offloadStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed
 	j.await(func() { isRepeated, isBound = o.Install(&f) })
 	if !isBound {
 		bd.count[tableFull]++
-		return 0, false, false
+		return ThisHost, false, false
 	}
 	bd.sender.sendToHost(p, j, f.Peer)
 	return f.Peer, isRepeated, true
@@ -65,11 +65,11 @@ func (o offloadStore) hasReplied(bd *binder, j *job) (has bool) {
 }
 
 func (offloadStore) serveHere(bd *binder, p *Packet, j *job) {
-	bd.sender.sendToHost(p, j, 0)
+	bd.sender.sendToHost(p, j, ThisHost)
 	if !mayOpenFlow(j.hdr) {
 		return
 	}
-	start := initialEntry(j.hdr, 0)
+	start := initialEntry(j.hdr, ThisHost)
 	if j.hdr.Proto == header.ProtoTCP {
 		start.Class = flowtable.Class(flowstate.LocalPending)
 	}
@@ -83,7 +83,7 @@ func (offloadStore) serveHere(bd *binder, p *Packet, j *job) {
 func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key, replaces func(*FlowRecord) bool) bool {
 	known := FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey}
 	isKnown := o.Find(&known)
-	if f.Proto == UDP && known.Peer == 0 {
+	if f.Proto == UDP && known.Peer == ThisHost {
 		served := known
 		_, hasReplied := o.FindReply(&served)
 		known.Unreplied = !hasReplied
@@ -210,10 +210,10 @@ func (s *sweep) end() {
 func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, round time.Duration) {
 	p := v.peer(f.Peer)
 	now := time.Duration(e.lastTick.Load())
-	peerRemoved := f.Peer != 0 && p == nil
+	peerRemoved := f.Peer != ThisHost && p == nil
 	// A flow that this host serves is offloaded only so that the engine sees its handshake. After that, the Offload's
 	// own table of served flows follows its socket.
-	isWatchOver := f.Peer == 0 && f.State != flowstate.Embryonic
+	isWatchOver := f.Peer == ThisHost && f.State != flowstate.Embryonic
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
 		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],

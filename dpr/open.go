@@ -34,7 +34,7 @@ func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
 		o.turnAway(p, j, at.outcome)
 		return
 	}
-	if at.peer != 0 {
+	if at.peer != ThisHost {
 		stripSYNData(p, j.hdr)
 	}
 	o.binder.bindFlow(p, j, at.peer, false)
@@ -43,14 +43,14 @@ func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
 // dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is watched, the host's reply
 // and the client's ACK pass the engine.
 func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isWatched bool) {
-	if peer != 0 {
+	if peer != ThisHost {
 		stripSYNData(p, j.hdr)
 	}
 
 	// A persistent client moves to another host when its ACK comes, so that must be seen.
 	mayMoveClient := s.movesClient && o.placer.proposeHost(j, peer)
 	needsWatching := isWatched || mayMoveClient || o.placer.mayBeGuest(j, peer)
-	canRelay := peer == 0 || !o.view.peer(peer).noRelay
+	canRelay := peer == ThisHost || !o.view.peer(peer).noRelay
 	isRelayed := needsWatching && canRelay
 
 	host := o.binder.bindFlow(p, j, peer, isRelayed)
@@ -58,7 +58,7 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isWat
 	o.countTry(j, s)
 
 	switch {
-	case host == 0 && needsWatching:
+	case host == ThisHost && needsWatching:
 		s.enter(stageWatched, o.now)
 		o.binder.watchLocalFlow(j)
 	case isRelayed:
@@ -73,8 +73,8 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	j.idLen = 0
 
 	// While the kernel failed open, this host's server may have begun a session, which then stays here.
-	hasSessionHere := !j.service.isFailing(o.view, 0) && o.engine.store.hasReplied(o.binder, j)
-	var at placement
+	hasSessionHere := !j.service.isFailing(o.view, ThisHost) && o.engine.store.hasReplied(o.binder, j)
+	at := placement{peer: ThisHost}
 	if !hasSessionHere {
 		at = o.placer.placeFlow(p, j)
 	}

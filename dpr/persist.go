@@ -107,8 +107,8 @@ func (pl placer) placeStateless(j *job) (peer PeerID, found bool) {
 		if !canGo {
 			continue
 		}
-		if id == 0 {
-			return 0, true
+		if id == ThisHost {
+			return ThisHost, true
 		}
 		be.PutUint32(input[:], pl.balancer.Hosts[i].Hash)
 		if score := pl.engine.keyedHash(input[:]); score >= best {
@@ -124,17 +124,17 @@ func (pl placer) placeStateless(j *job) (peer PeerID, found bool) {
 // flow can go there and has not been there.
 func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
 	if !pl.balancer.isPersistent() {
-		return 0, false
+		return NoPeer, false
 	}
 	slot := pl.engine.templates.lock(pl.view.templateKey(j.key))
 	defer slot.Unlock()
 	if slot.entry == nil {
-		return 0, false
+		return NoPeer, false
 	}
 	for _, hash := range [...]uint32{slot.host(), slot.proposedHost()} {
 		if peer, canGo := pl.findUsable(j, pl.balancer.findHash(hash)); canGo && !slices.Contains(tried, peer) {
 			return peer, true
 		}
 	}
-	return 0, false
+	return NoPeer, false
 }

@@ -12,7 +12,7 @@ type placer struct{ *callState }
 // placeFlow decides about a new flow.
 func (pl placer) placeFlow(p *Packet, j *job) placement {
 	if pl.isDirect(j) {
-		return placement{}
+		return placement{peer: ThisHost}
 	}
 	if pl.balancer.listsAsDirect(j.hdr.Source().Addr()) {
 		// The client means the host whose address this one has taken over. A standby must not pass the tests of a host
@@ -49,13 +49,13 @@ const (
 // resort, unless its server fails its check.
 func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (peer PeerID, found bool) {
 	c := pl.balancer
-	localIsUntried := !slices.Contains(tried, 0)
+	localIsUntried := !slices.Contains(tried, ThisHost)
 	if c == noBalancer || pl.isDirect(j) {
-		return 0, localIsUntried
+		return ThisHost, localIsUntried
 	}
 	canTryLocal := localIsUntried && c.self >= 0 && !c.localHasFlag(lb.Unhealthy)
 	if len(tried) >= maxTries || prefers == onlyThisHost {
-		return 0, canTryLocal
+		return ThisHost, canTryLocal
 	}
 
 	if peer, found := pl.findClientsHost(j, tried); found {
@@ -63,13 +63,13 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 	}
 	isLastTry := len(tried) == maxTries-1
 	if canTryLocal && isLastTry {
-		return 0, true
+		return ThisHost, true
 	}
 	if canTryLocal && prefers == preferThisHost && c.localIsEligible() {
-		return 0, true
+		return ThisHost, true
 	}
 	if peer, found := pl.chooseAlternative(j, tried); found {
 		return peer, true
 	}
-	return 0, canTryLocal
+	return ThisHost, canTryLocal
 }

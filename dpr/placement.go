@@ -2,7 +2,7 @@ package dpr
 
 // A placement says what becomes of a new flow.
 type placement struct {
-	peer    PeerID // 0 is this host
+	peer    PeerID // may be ThisHost
 	outcome outcome
 	// isWatched says that the engine is to follow the handshake from its first SYN on, to rescue it or to count it.
 	isWatched bool

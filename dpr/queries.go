@@ -41,9 +41,9 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 	return w
 }
 
-// canQuery reports whether the sockets of a host can be asked about its connections; 0 is this host.
+// canQuery reports whether the sockets of a host can be asked about its connections. It may be ThisHost.
 func (e *Engine) canQuery(host PeerID) bool {
-	if host == 0 {
+	if host == ThisHost {
 		return e.cfg.Steering != nil
 	}
 	return e.cfg.QueryPeers
@@ -81,8 +81,8 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 	switch {
 	case p != nil:
 		facts.server = p.facts(e.canQuery(p.id), now)
-	case entry.Peer() == 0:
-		facts.server = serverFacts{canQuery: e.canQuery(0), sinceRecovery: forever}
+	case hostOf(entry) == ThisHost:
+		facts.server = serverFacts{canQuery: e.canQuery(ThisHost), sinceRecovery: forever}
 	default: // the flows of a peer that is gone stay until they time out, so that their packets get a reset
 		facts.server = serverFacts{sinceRecovery: forever}
 	}
@@ -145,7 +145,7 @@ func (e *Engine) queryLocalSockets(now time.Time) {
 	states, _ := e.lookUpSockets(keys)
 	for i, socket := range states {
 		shard, entry := e.table.Find(&keys[i])
-		if entry != nil && entry.Peer() == 0 {
+		if entry != nil && hostOf(entry) == ThisHost {
 			e.applySocketState(e.view.Load(), shard, entry, socket, e.millis(now))
 		}
 		shard.Unlock()
@@ -175,7 +175,7 @@ func (e control) SocketStates(flows []FlowKey, states []flowstate.SocketState) e
 		socket, isCertain := socketStateOf(entry)
 		shard.Unlock()
 		states[i] = socket
-		if !isCertain && e.canQuery(0) {
+		if !isCertain && e.canQuery(ThisHost) {
 			uncertain = append(uncertain, key)
 			at = append(at, i)
 		}
@@ -189,7 +189,7 @@ func (e control) SocketStates(flows []FlowKey, states []flowstate.SocketState) e
 
 // socketStateOf returns what an entry, which may be nil, says about a connection that this host serves.
 func socketStateOf(entry *flowtable.Entry) (socket flowstate.SocketState, isCertain bool) {
-	if entry == nil || entry.Peer() != 0 {
+	if entry == nil || hostOf(entry) != ThisHost {
 		return flowstate.SocketGone, true
 	}
 	switch stateOf(entry) {
@@ -235,12 +235,12 @@ func (e control) RedirectedFlows() iter.Seq[FlowQuery] {
 	hasSocket := func(s flowstate.State) bool { return isOpen(s) || s == flowstate.Closing }
 	return func(yield func(FlowQuery) bool) {
 		for f := range e.store.Flows() {
-			if f.Peer != 0 && hasSocket(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
+			if f.Peer != ThisHost && hasSocket(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
 				return
 			}
 		}
 		for entry := range e.table.All() {
-			if entry.Peer() == 0 || !hasSocket(stateOf(&entry)) {
+			if hostOf(&entry) == ThisHost || !hasSocket(stateOf(&entry)) {
 				continue
 			}
 			tuple := e.view.Load().outerTuple(&entry.Key)

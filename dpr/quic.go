@@ -114,7 +114,7 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	short, idLen := parseQUIC(p, j)
 	j.idLen = idLen
 	if short == nil { // a long header begins a connection
-		return 0, false
+		return NoPeer, false
 	}
 
 	// The client's address leads to a host even if the ID is new.
@@ -147,11 +147,11 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 func (pl placer) findBoundHost(j *job, t template) (host PeerID, canGoOn bool) {
 	c := pl.balancer.findHash(t.host())
 	if c == nil {
-		return 0, false
+		return NoPeer, false
 	}
 	host = pl.view.ids[c.ID]
-	if isNoPeer := c.ID != "" && host == 0; isNoPeer {
-		return 0, false
+	if c.ID != "" && host == NoPeer {
+		return NoPeer, false
 	}
 	return host, pl.canContinue(j, host)
 }
@@ -183,7 +183,7 @@ func (pl placer) canContinue(j *job, host PeerID) bool {
 	if j.service.isFailing(pl.view, host) {
 		return false
 	}
-	if host == 0 {
+	if host == ThisHost {
 		return true
 	}
 	to := pl.view.peer(host)

@@ -267,7 +267,7 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	for {
 		for i := range pkts {
 			// Only an uplink sets these.
-			pkts[i].Peer = 0
+			pkts[i].Peer = FromDevice
 			pkts[i].Mode = NoPath
 		}
 		n, err := d.Read(pkts)

@@ -23,7 +23,7 @@ func (bd *binder) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
 	if from := bd.view.peer(bd.view.entryHost[j.key.Addr]); from != nil {
 		from.activity.recordMode(p.Mode)
 	}
-	if entry != nil && entry.Peer() == 0 && !bd.tracker.isNewConnection(entry, j.hdr) {
+	if entry != nil && hostOf(entry) == ThisHost && !bd.tracker.isNewConnection(entry, j.hdr) {
 		bd.updateReturnPath(p, j, entry)
 		bd.tracker.trackRequest(j.shard, entry, j.hdr)
 		bd.sender.sendByEntry(p, j, entry)
@@ -105,13 +105,13 @@ func (bd *binder) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool 
 // addresses. socketIsOwn says that a socket with this tuple can only be the flow's own.
 func (bd *binder) describeLocalFlow(p *Packet, j *job, own [2]uint64, former *flowtable.Entry) (f newFlow, socketIsOwn bool) {
 	h := j.hdr
-	f = newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
+	f = newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(h, ThisHost)}
 	f.inner, _ = bd.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
 	movesAddr := own != header.AddrWords(&h.Dst)
 	socketIsOwn = !movesAddr
 
 	// A client that uses its port again must meet the TIME_WAIT of its own last connection.
-	if former != nil && former.Peer() == 0 {
+	if former != nil && hostOf(former) == ThisHost {
 		if was := *bd.engine.table.Twin(former); was.Frontend == f.inner.Frontend && was.Addr == f.inner.Addr {
 			f.inner = was
 			socketIsOwn = true
@@ -155,7 +155,9 @@ func (bd *binder) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.En
 func mayHold(h *header.Packet) bool { return !isSYN(h) && h.TCPFlags&header.RST == 0 }
 
 // isRedirected reports whether a peer has redirected a packet here. addr is the index of its frontend.
-func (v *view) isRedirected(p *Packet, addr uint16) bool { return p.Peer != 0 || v.foreign[addr] }
+func (v *view) isRedirected(p *Packet, addr uint16) bool {
+	return p.Peer != FromDevice || v.foreign[addr]
+}
 
 // counterpart returns the address at which this host serves a new flow. addr is the index of its frontend. counterpart
 // fails if that is a peer's, which does not offer the service there.

@@ -186,7 +186,7 @@ func (v *view) addTo(s *flowcount.Stats) {
 		s.Services[service.Name] = service.stats()
 		for slot := range v.peers {
 			p := &v.peers[slot]
-			if p.id == 0 {
+			if p.id == NoPeer {
 				continue
 			}
 			if s.Open[p.name] == nil {

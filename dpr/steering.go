@@ -8,14 +8,14 @@ import (
 // This file has what an engine tells and asks its Steering, if it has one. No lock is held during a call that may wait.
 
 // mustClaim reports whether a kernel must be told to bring a flow's packets to the engine.
-func mustClaim(peer uint32, flags uint16) bool { return peer != 0 || flags&flagTranslated != 0 }
+func mustClaim(host PeerID, flags uint16) bool { return host != ThisHost || flags&flagTranslated != 0 }
 
-func (e *Engine) needsClaim(peer uint32, flags uint16) bool {
-	return e.cfg.Steering != nil && mustClaim(peer, flags)
+func (e *Engine) needsClaim(host PeerID, flags uint16) bool {
+	return e.cfg.Steering != nil && mustClaim(host, flags)
 }
 
 func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
-	return e.needsClaim(entry.Peer(), entry.Flags())
+	return e.needsClaim(hostOf(entry), entry.Flags())
 }
 
 // isBypassed reports whether the engine sees only how a TCP flow begins and ends. It then knows no sequence numbers,

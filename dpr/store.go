@@ -50,7 +50,7 @@ func (tableStore) hasReplied(*binder, *job) bool { return false }
 func (s tableStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	// While a SYN waited for the engine, the kernel may have served a copy.
 	if bd.view.peer(peer) == nil || s.engine.hasServedSYN(j) {
-		return 0, false, false
+		return ThisHost, false, false
 	}
 	f := newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(j.hdr, peer)}
 	if isRelayed {
@@ -58,7 +58,7 @@ func (s tableStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed b
 	}
 	entry := bd.insertFlow(&f)
 	if entry == nil {
-		return 0, false, false
+		return ThisHost, false, false
 	}
 	bd.view.countOpen(entry)
 	bd.sender.sendByEntry(p, j, entry)
@@ -73,7 +73,7 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replace
 	defer shard.Unlock()
 	if entry != nil {
 		known := FlowRecord{Peer: hostOf(entry), State: stateOf(entry), Idle: e.idleTime(entry, c.millis)}
-		known.Unreplied = f.Proto == UDP && known.Peer == 0 && udpFlow{entry}.isUnreplied()
+		known.Unreplied = f.Proto == UDP && known.Peer == ThisHost && udpFlow{entry}.isUnreplied()
 		if !replaces(&known) {
 			return true
 		}
@@ -94,7 +94,7 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replace
 	if f.Relayed {
 		flow.start.Flags |= flagRelayed
 	}
-	if f.Peer == 0 && !c.reserveTuple(&flow, f.Proto, inner) {
+	if f.Peer == ThisHost && !c.reserveTuple(&flow, f.Proto, inner) {
 		return false
 	}
 
@@ -108,7 +108,7 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replace
 	}
 	entry.SetRenewals(uint16(f.Idle / round))
 	isOpenConnection := f.Proto == TCP && f.State != flowstate.Closing
-	if f.Peer != 0 || isOpenConnection { // a UDP flow that is served here may be a mere query
+	if f.Peer != ThisHost || isOpenConnection { // a UDP flow that is served here may be a mere query
 		c.view.countOpen(entry)
 	}
 	if f.Proto == UDP {

@@ -25,8 +25,8 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	}
 	f.Service = service.Name
 	f.QUIC = service.activeBalancer().QUIC
-	var formerHost PeerID
-	if f.Proto == UDP && f.Peer != 0 {
+	formerHost := NoPeer
+	if f.Proto == UDP && f.Peer != ThisHost {
 		var isBest bool
 		if formerHost, isBest = e.listings.add(f, e.clock(now)); !isBest {
 			return true
@@ -47,16 +47,16 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 const idleTolerance = 2 * time.Second
 
 // replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or 0. guessingFor is the time since this engine placed its first UDP flow.
+// the same UDP flow with less right, or NoPeer. guessingFor is the time since this engine placed its first UDP flow.
 func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, guessingFor time.Duration) bool {
-	if f.Peer == 0 || f.Peer == known.Peer {
+	if f.Peer == ThisHost || f.Peer == known.Peer {
 		return false
 	}
 	if f.Proto == TCP {
 		// If the chosen peer lost the client's SYN, the client may have come in by another host since.
 		return !known.isSettled()
 	}
-	isOutdated := formerHost != 0 && known.Peer == formerHost
+	isOutdated := formerHost != NoPeer && known.Peer == formerHost
 	// The flow has moved while this host was away if a peer has answered it since.
 	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
 	return f.correctsGuess(known, guessingFor) || isOutdated || hasMoved
@@ -101,7 +101,7 @@ func (g *firstGuess) age(now time.Duration) time.Duration {
 // isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.
 func (f *FlowRecord) isSettled() bool {
 	if f.State == flowstate.Unconfirmed {
-		return f.Peer == 0
+		return f.Peer == ThisHost
 	}
 	return f.State == flowstate.Established || f.State == flowstate.Closing
 }
@@ -136,15 +136,15 @@ func (l listing) isBetterThan(other listing) bool {
 }
 
 // add notes that a peer lists a flow, and reports whether that is the best listing so far. former is the peer whose
-// listing was that before, or 0.
+// listing was that before, or NoPeer.
 func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := listing{peer: f.Peer, seenReply: f.SeenReply, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
 	best := l.byFlow[f.FlowKey]
-	hasRival := best.peer != 0 && best.peer != f.Peer
+	hasRival := best.peer != NoPeer && best.peer != f.Peer
 	if hasRival && !next.isBetterThan(best) {
-		return 0, false
+		return NoPeer, false
 	}
 	if l.byFlow == nil {
 		l.byFlow = make(map[FlowKey]listing)

@@ -32,9 +32,9 @@ func (c *callState) tallyOf(j *job, peer PeerID) *pathTally {
 
 // countTry counts a SYN that a host has just got.
 func (c *callState) countTry(j *job, s *handshake) {
-	if s.host() != 0 {
+	if s.host() != ThisHost {
 		c.tallyOf(j, s.host()).sent.Add(1)
-	} else if doubted := s.doubtedPeer(); doubted != 0 {
+	} else if doubted := s.doubtedPeer(); doubted != NoPeer {
 		c.tallyOf(j, doubted).diverted.Add(1)
 	}
 }
@@ -53,7 +53,7 @@ func (c *callState) countRescues(j *job, s *handshake) {
 	if abandoned := s.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !s.hasSecondSYN {
 		c.countRescue(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
 	}
-	if doubted := s.doubtedPeer(); doubted != 0 {
+	if doubted := s.doubtedPeer(); doubted != NoPeer {
 		c.tallyOf(j, doubted).served.Add(1)
 	}
 }

@@ -18,7 +18,7 @@ const sessionPause = 30 * time.Second
 
 // trackDatagram records another datagram of a known flow: a request, or a reply that a peer has sent through the tunnel.
 func (t tracker) trackDatagram(shard *flowtable.Shard, entry *flowtable.Entry) {
-	if entry.Peer() == 0 {
+	if hostOf(entry) == ThisHost {
 		t.countDatagram(entry, udpRequests)
 	}
 	state := flowstate.UDPFlow
@@ -73,7 +73,7 @@ func (e *Engine) reviewUDPEntry(entry *flowtable.Entry) (stays bool) {
 	fate, _ := e.schedule.Load().udp.Review(flowstate.UDPFacts{
 		State:     stateOf(entry),
 		Idle:      e.idleTime(entry, uint32(now/time.Millisecond)),
-		Unreplied: entry.Peer() == 0 && udpFlow{entry}.isUnreplied(),
+		Unreplied: hostOf(entry) == ThisHost && udpFlow{entry}.isUnreplied(),
 	})
 	entry.SetRenewals(entry.Renewals() + 1)
 	if fate == flowstate.Uncount {
@@ -89,7 +89,7 @@ func (e *Engine) reviewOffloadedUDP(v *view, f *FlowRecord) {
 		facts.State = flowstate.UDPNew // as in trackDatagram, the other half is for TCP
 	}
 	fate, _ := e.schedule.Load().udp.Review(facts)
-	isPeerRemoved := f.Peer != 0 && v.peer(f.Peer) == nil
+	isPeerRemoved := f.Peer != ThisHost && v.peer(f.Peer) == nil
 	if fate == flowstate.Expire || isPeerRemoved || v.isServerFailing(f) {
 		e.store.Delete(f)
 	}
@@ -106,7 +106,7 @@ func (e control) ReleaseFlow(tuple FlowKey) {
 	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
 	shard, entry := e.table.Find(&key)
 	defer shard.Unlock()
-	if entry != nil && entry.Peer() == 0 {
+	if entry != nil && hostOf(entry) == ThisHost {
 		v.countClosed(entry)
 	}
 }

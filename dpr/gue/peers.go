@@ -61,7 +61,7 @@ func (u *Uplink) SetPeers(list []dpr.Peer) error {
 		}
 		addr := to.addr.Addr()
 		switch {
-		case p.ID == 0:
+		case p.ID == dpr.NoPeer:
 			return fmt.Errorf("gue: peer %v: ID 0 is no peer", p.Node)
 		case !isHost(addr):
 			return fmt.Errorf("gue: peer %d: %v must be a unicast address without a zone", p.ID, p.Node)

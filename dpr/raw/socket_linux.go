@@ -106,7 +106,7 @@ func (s *Socket) SetPeers(peers []dpr.Peer) error {
 		for _, c := range p.Counterparts {
 			counterparts[c.Frontend.Unmap()] = c.Local.Unmap()
 		}
-		if p.ID == 0 {
+		if p.ID == dpr.NoPeer {
 			continue
 		}
 		if _, taken := addrs[p.ID]; taken {

@@ -36,7 +36,7 @@ func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	host := s.engine.Control().PeerID(from.ID)
 	if from.ID == own.ID {
 		released, _ = s.Release(ctx, own, r)
-	} else if host == 0 || s.call(ctx, from, PathRelease, r, &released) != nil {
+	} else if host == dpr.NoPeer || s.call(ctx, from, PathRelease, r, &released) != nil {
 		return
 	}
 	for _, g := range released {

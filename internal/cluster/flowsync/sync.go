@@ -71,7 +71,7 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 // are some, and the engine does not know the peer. An empty list counts as the peer's first, too.
 func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) bool {
 	peer, now := s.engine.Control().PeerID(host), time.Now()
-	if peer == 0 && len(flows) > 0 { // which would mean that this host serves them
+	if peer == dpr.NoPeer && len(flows) > 0 { // which would mean that this host serves them
 		return false
 	}
 	isFirstNews := s.noteSync(host) && !s.datapath.HasInheritedFlows()

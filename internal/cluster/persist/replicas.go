@@ -11,6 +11,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/flow/choice"
@@ -90,7 +91,7 @@ func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.A
 func (k *Keeper) storeCopies(_ context.Context, from string, groups []templateGroup) (none struct{}, err error) {
 	s := k.state.Load()
 	peer, own := s.Cluster.Peer(from), s.Own.Addrs()
-	if peer == nil || k.engine.PeerID(from) == 0 {
+	if peer == nil || k.engine.PeerID(from) == dpr.NoPeer {
 		return none, errors.New("this host does not know the sender's addresses yet")
 	}
 	k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) })

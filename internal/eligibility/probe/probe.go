@@ -243,7 +243,7 @@ func (p *Prober) listTargets() (list []probeTarget) {
 	seen := p.observed.Load()
 	for i := range seen.peers {
 		peer := &seen.peers[i]
-		isWired := w.ids[peer.ID] != 0
+		isWired := w.ids[peer.ID] != dpr.NoPeer
 		if peer.Reporting && isWired {
 			list = append(list, p.listTargetsAt(peer, w, seen.inUse[peer.ID])...)
 		}

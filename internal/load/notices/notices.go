@@ -120,7 +120,7 @@ func (t *Notifier) send(list []reports.Message) {
 	t.sampler.demand() // a watch shows that a policy here reads the counts, and a notice that a peer's does
 	t.out = t.out[:0]
 	for _, m := range list {
-		if peer := t.engine.PeerID(m.To); peer != 0 {
+		if peer := t.engine.PeerID(m.To); peer != dpr.NoPeer {
 			t.out = append(t.out, gue.Control{Peer: peer, Data: m.Data, Deferrable: m.Deferrable})
 		}
 	}
