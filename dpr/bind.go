@@ -82,9 +82,9 @@ func (bd *binder) setRelayed(j *job, b *binding) {
 	}
 }
 
-// watchLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
+// superviseLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
 // An Offload does so already, since the flow was bound as a relayed one.
-func (bd *binder) watchLocalFlow(j *job) {
+func (bd *binder) superviseLocalFlow(j *job) {
 	entry := j.shard.Lookup(j.key, *j.hash)
 	if entry == nil || !bd.engine.hasInnerTuple(ThisHost) {
 		return
@@ -102,9 +102,9 @@ func (bd *binder) watchLocalFlow(j *job) {
 	}
 }
 
-// unwatchFlow leaves a flow that this host serves to the kernel once its handshake is over, so that it does not depend
+// endSupervision leaves a flow that this host serves to the kernel once its handshake is over, so that it does not depend
 // on the router. A flow to a peer stays relayed, since its direct replies may not get through.
-func (bd *binder) unwatchFlow(j *job, b *binding) {
+func (bd *binder) endSupervision(j *job, b *binding) {
 	if b.Peer != ThisHost {
 		return
 	}
@@ -114,8 +114,8 @@ func (bd *binder) unwatchFlow(j *job, b *binding) {
 	}
 	bd.engine.setTwinFlag(b.entry, flagRelayed, false)
 	claim := bd.engine.claimOf(b.entry)
-	isClaimedOnlyToWatch := bd.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey
-	if isClaimedOnlyToWatch {
+	isClaimedOnlyToSupervise := bd.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey
+	if isClaimedOnlyToSupervise {
 		bd.engine.cfg.Steering.Release(claim)
 		bd.engine.setTwinFlag(b.entry, flagTranslated, false)
 	}

@@ -56,7 +56,7 @@ type flowFacts struct {
 	timeout          time.Duration
 	// presumedOpen says that the serving host may have confirmed the flow.
 	presumedOpen bool
-	// abandoned says that the entry has lost its purpose: its peer is gone, or the handshake that it watched is over.
+	// abandoned says that the entry has lost its purpose: its peer is gone, or the handshake that it supervised is over.
 	abandoned bool
 	server    serverFacts
 }

@@ -24,7 +24,7 @@ const (
 	// One in cheapTrialShare tries a peer that has not replied to SYNs, or fewer in a larger cluster. If the peer is still
 	// silent, another host serves the client after 150 ms.
 	cheapTrialShare = 8
-	// divertInterval limits how many SYNs of a flood are diverted, since the engine has to watch each of them.
+	// divertInterval limits how many SYNs of a flood are diverted, since the engine has to supervise each of them.
 	divertInterval = 50 * time.Millisecond
 )
 
@@ -62,7 +62,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
 		isSilent := func(guess *choice.Guess, _ PeerID) bool { return guess.Kind == choice.NoHandshake }
 		if peer := pl.findEjected(j, random/share, isSilent); peer != NoPeer {
-			return placement{peer: peer, outcome: onTrial, isWatched: true}, true
+			return placement{peer: peer, outcome: onTrial, isSupervised: true}, true
 		}
 	}
 

@@ -33,7 +33,7 @@ type job struct {
 	hdr       *header.Packet
 	shard     *flowtable.Shard // of the key, while it is locked
 	predicted prediction       // if so, hdr is filled in only if the flow does not expect the packet
-	slot      uint8            // its place in the batch's keys, hashes and guesses
+	slot      uint8            // its place in the batch's keys, hashes and hints
 	l4        uint8            // where a predicted packet's TCP header is
 	payload   uint16           // of a predicted packet, in bytes
 	seq       uint32           // of a predicted packet
@@ -42,8 +42,8 @@ type job struct {
 }
 
 // lockFlow locks the shard of a job's flow, and returns the flow's entry or nil. Each decision begins with it.
-func (c *callState) lockFlow(j *job, guess uint32) (entry *flowtable.Entry) {
-	j.shard, entry = c.engine.table.FindGuessed(j.key, *j.hash, guess)
+func (c *callState) lockFlow(j *job, hint uint32) (entry *flowtable.Entry) {
+	j.shard, entry = c.engine.table.FindHinted(j.key, *j.hash, hint)
 	c.balancer = j.service.activeBalancer()
 	return entry
 }

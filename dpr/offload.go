@@ -213,11 +213,11 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 	peerRemoved := f.Peer != ThisHost && p == nil
 	// A flow that this host serves is offloaded only so that the engine sees its handshake. After that, the Offload's
 	// own table of served flows follows its socket.
-	isWatchOver := f.Peer == ThisHost && f.State != flowstate.Embryonic
+	isHandshakeOver := f.Peer == ThisHost && f.State != flowstate.Embryonic
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
 		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
-		presumedOpen: true, abandoned: peerRemoved || isWatchOver,
+		presumedOpen: true, abandoned: peerRemoved || isHandshakeOver,
 	}
 	if p != nil {
 		facts.server = p.facts(e.canQuery(p.id), now)

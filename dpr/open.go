@@ -22,7 +22,7 @@ func (o *opener) openTCP(p *Packet, j *job) {
 	}
 	defer o.engine.handshakes.release(s)
 	s.purpose = at.purpose
-	o.dispatchSYN(p, j, s, at.peer, at.isWatched)
+	o.dispatchSYN(p, j, s, at.peer, at.isSupervised)
 }
 
 // openUnsavedTCP handles a first SYN for which the table of handshakes has no room.
@@ -40,29 +40,29 @@ func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
 	o.binder.bindFlow(p, j, at.peer, false)
 }
 
-// dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is watched, the host's reply
+// dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is supervised, the host's reply
 // and the client's ACK pass the engine.
-func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isWatched bool) {
+func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSupervised bool) {
 	if peer != ThisHost {
 		stripSYNData(p, j.hdr)
 	}
 
 	// A persistent client moves to another host when its ACK comes, so that must be seen.
 	mayMoveClient := s.movesClient && o.placer.proposeHost(j, peer)
-	needsWatching := isWatched || mayMoveClient || o.placer.mayBeGuest(j, peer)
+	needsSupervision := isSupervised || mayMoveClient || o.placer.mayBeGuest(j, peer)
 	canRelay := peer == ThisHost || !o.view.peer(peer).noRelay
-	isRelayed := needsWatching && canRelay
+	isRelayed := needsSupervision && canRelay
 
 	host := o.binder.bindFlow(p, j, peer, isRelayed)
 	s.addTry(host, o.view.completedHandshakes(j.key, host))
 	o.countTry(j, s)
 
 	switch {
-	case host == ThisHost && needsWatching:
-		s.enter(stageWatched, o.now)
-		o.binder.watchLocalFlow(j)
+	case host == ThisHost && needsSupervision:
+		s.enter(stageSupervised, o.now)
+		o.binder.superviseLocalFlow(j)
 	case isRelayed:
-		s.enter(stageWatched, o.now)
+		s.enter(stageSupervised, o.now)
 	default:
 		s.enter(stageSent, o.now)
 	}
@@ -84,7 +84,7 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	}
 
 	if !o.isDirect(j) {
-		o.engine.firstGuess.note(o.now)
+		o.engine.firstPlacement.note(o.now)
 	}
 	if o.balancer.QUIC {
 		o.placer.recordID(p, j, at.peer, j.idLen)

@@ -4,8 +4,8 @@ package dpr
 type placement struct {
 	peer    PeerID // may be ThisHost
 	outcome outcome
-	// isWatched says that the engine is to follow the handshake from its first SYN on, to rescue it or to count it.
-	isWatched bool
+	// isSupervised says that the engine is to follow the handshake from its first SYN on, to rescue it or to count it.
+	isSupervised bool
 	purpose
 }
 

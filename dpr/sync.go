@@ -37,8 +37,8 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 		timeouts := e.schedule.Load().udp
 		f.Idle = max(f.Idle, min(f.ClientIdle, timeouts.Flow-timeouts.New))
 	}
-	guessingFor := e.firstGuess.age(e.clock(now))
-	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, guessingFor) }
+	placingFor := e.firstPlacement.age(e.clock(now))
+	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, placingFor) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
 }
 
@@ -47,8 +47,8 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 const idleTolerance = 2 * time.Second
 
 // replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or NoPeer. guessingFor is the time since this engine placed its first UDP flow.
-func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, guessingFor time.Duration) bool {
+// the same UDP flow with less right, or NoPeer. placingFor is the time since this engine placed its first UDP flow.
+func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, placingFor time.Duration) bool {
 	if f.Peer == ThisHost || f.Peer == known.Peer {
 		return false
 	}
@@ -59,12 +59,12 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, guessingFor 
 	isOutdated := formerHost != NoPeer && known.Peer == formerHost
 	// The flow has moved while this host was away if a peer has answered it since.
 	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
-	return f.correctsGuess(known, guessingFor) || isOutdated || hasMoved
+	return f.correctsPlacement(known, placingFor) || isOutdated || hasMoved
 }
 
-// correctsGuess reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
+// correctsPlacement reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
 // taken the flow for a new one.
-func (f *FlowRecord) correctsGuess(known *FlowRecord, guessingFor time.Duration) bool {
+func (f *FlowRecord) correctsPlacement(known *FlowRecord, placingFor time.Duration) bool {
 	if !f.IsFirstNews {
 		return false
 	}
@@ -72,26 +72,26 @@ func (f *FlowRecord) correctsGuess(known *FlowRecord, guessingFor time.Duration)
 	if f.Unreplied != known.Unreplied {
 		return known.Unreplied
 	}
-	// A guess that has stood for long has become the session. Not all stores know its age. But it was made after the
-	// client's last datagram to the peer, and not before the engine's first guess.
-	greatestAge := min(f.ClientIdle, guessingFor)
+	// A placement that has stood for long has become the session. Not all stores know its age. But it was made after the
+	// client's last datagram to the peer, and not before the engine's first placement.
+	greatestAge := min(f.ClientIdle, placingFor)
 	return greatestAge < listingTime
 }
 
-// firstGuess is the time at which the engine placed its first UDP flow, on its clock. That may be long after its start,
+// firstPlacement is the time at which the engine placed its first UDP flow, on its clock. That may be long after its start,
 // if the network comes up late.
-type firstGuess struct{ at atomic.Pointer[time.Duration] }
+type firstPlacement struct{ at atomic.Pointer[time.Duration] }
 
 // note is called for each UDP flow that gets a host, unless its client is direct.
-func (g *firstGuess) note(now time.Duration) {
-	if g.at.Load() == nil {
-		g.at.CompareAndSwap(nil, new(now))
+func (p *firstPlacement) note(now time.Duration) {
+	if p.at.Load() == nil {
+		p.at.CompareAndSwap(nil, new(now))
 	}
 }
 
-// age is 0 if there has been no guess.
-func (g *firstGuess) age(now time.Duration) time.Duration {
-	at := g.at.Load()
+// age is 0 if there has been no placement.
+func (p *firstPlacement) age(now time.Duration) time.Duration {
+	at := p.at.Load()
 	if at == nil {
 		return 0
 	}
@@ -142,8 +142,8 @@ func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest 
 	defer l.mu.Unlock()
 	next := listing{peer: f.Peer, seenReply: f.SeenReply, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
 	best := l.byFlow[f.FlowKey]
-	hasRival := best.peer != NoPeer && best.peer != f.Peer
-	if hasRival && !next.isBetterThan(best) {
+	isListedByOther := best.peer != NoPeer && best.peer != f.Peer
+	if isListedByOther && !next.isBetterThan(best) {
 		return NoPeer, false
 	}
 	if l.byFlow == nil {

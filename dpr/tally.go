@@ -39,7 +39,7 @@ func (c *callState) countTry(j *job, s *handshake) {
 	}
 }
 
-// countRescues counts a handshake that its client has completed while the engine was watching.
+// countRescues counts a handshake that its client has completed under supervision.
 func (c *callState) countRescues(j *job, s *handshake) {
 	path := c.tallyOf(j, s.host())
 	triedUsualWay := s.retransmits != 0 && s.host() == s.tries[0].host

@@ -75,7 +75,7 @@ func (t *templateTable) lock(key flowtable.Key) templateSlot {
 	s := templateSlot{key: key}
 	table := t.table.Load()
 	s.hash = table.Hash(&s.key)
-	s.Shard, s.entry = table.FindGuessed(&s.key, s.hash, 0)
+	s.Shard, s.entry = table.FindHinted(&s.key, s.hash, flowtable.NoHint)
 	return s
 }
 

@@ -28,6 +28,6 @@ type Sample struct {
 const (
 	// SampleInterval is SAMPLE_INTERVAL_NS of samples.h.
 	SampleInterval = 20 * time.Millisecond
-	// MaxSamples is how many connections are watched at once, and how many samples wait to be taken.
+	// MaxSamples is how many connections are sampled at once, and how many samples wait to be taken.
 	MaxSamples = 4096
 )

@@ -85,15 +85,15 @@ func BenchmarkBatch(b *testing.B) {
 	forSizes(b, func(b *testing.B, t *Table, pick func() Key) {
 		var keys [64]Key
 		var hashes [64]uint64
-		var guesses [64]uint32
+		var hints [64]uint32
 		for i := 0; i < b.N; i += len(keys) {
 			for j := range keys {
 				keys[j] = pick()
 				hashes[j] = t.Hash(&keys[j])
 			}
-			t.Prefetch(hashes[:], guesses[:])
+			t.Prefetch(hashes[:], hints[:])
 			for j, h := range hashes {
-				s, e := t.FindGuessed(&keys[j], h, guesses[j])
+				s, e := t.FindHinted(&keys[j], h, hints[j])
 				s.Move(e, 0, clock(i))
 				s.Unlock()
 			}

@@ -35,13 +35,13 @@ func tag(hash, mask uint32) uint32 { return hash * (mask + 1) }
 // quarterStart returns the first link of the quarter of its bucket that a hash chooses.
 func quarterStart(h uint64) int { return int(h % 4 * quarterLinks) }
 
-// guess writes to guesses, for each hash, the entry that most likely has it, or 0. On
-// entry, guesses holds the hashes' buckets. It needs no lock. The loop over the quarter is
+// findHints writes to hints, for each hash, the entry that most likely has it, or 0. On
+// entry, hints holds the hashes' buckets. It needs no lock. The loop over the quarter is
 // unrolled, since a loop would double the cost.
-func (t *Table) guess(hashes []uint64, guesses []uint32) {
+func (t *Table) findHints(hashes []uint64, hints []uint32) {
 	buckets, mask := t.buckets, t.mask
 	for i, h := range hashes {
-		b, want := &buckets[guesses[i]], tag(hashOf(h), mask)
+		b, want := &buckets[hints[i]], tag(hashOf(h), mask)
 		q := (*[quarterLinks]uint32)(b[quarterStart(h):])
 		entry := matchLink(0, &q[0], want, mask)
 		entry = matchLink(entry, &q[1], want, mask)
@@ -50,7 +50,7 @@ func (t *Table) guess(hashes []uint64, guesses []uint32) {
 		if entry == 0 {
 			entry = b.search(want, mask)
 		}
-		guesses[i] = entry
+		hints[i] = entry
 	}
 }
 

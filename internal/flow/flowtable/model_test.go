@@ -169,9 +169,9 @@ func (m *machine) packet(t *rapid.T) {
 	// A goroutine may have read the clock a little earlier than the previous one.
 	now := m.now - min(m.now, uint64(rapid.IntRange(0, 2).Draw(t, "late")))
 	h := m.table.Hash(&k)
-	var guess [1]uint32
-	m.table.Prefetch([]uint64{h}, guess[:])
-	s, e := m.table.FindGuessed(&k, h, guess[0])
+	var hint [1]uint32
+	m.table.Prefetch([]uint64{h}, hint[:])
+	s, e := m.table.FindHinted(&k, h, hint[0])
 	defer s.Unlock()
 	r := m.oracle.records[k]
 	require.Equal(t, r != nil, e != nil, "lookup")

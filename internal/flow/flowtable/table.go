@@ -19,7 +19,7 @@
 //
 // A caller with a batch of packets hides the latency of memory by working in passes: hash all keys, Prefetch all
 // hashes, and only then look up. If only a sequence number may change, use Entry and Matches, without a lock; otherwise
-// use FindGuessed.
+// use FindHinted.
 package flowtable
 
 import (
@@ -196,25 +196,28 @@ func (t *Table) Hash(k *Key) uint64 {
 // Hashes writes the hash of each key into hashes.
 func (t *Table) Hashes(keys []Key, hashes []uint64) { t.hash.sum(keys, hashes) }
 
+// NoHint is the hint for a key whose entry is unknown. Any other hint is the index of an entry, which may be the wrong one.
+const NoHint = 0
+
 // Prefetch loads into the cache, without a lock, what looking up these hashes will read: their
 // buckets, and for each hash the entry that most likely has it. It writes these entries to
-// guesses, 0 for none. It waits only for the buckets; the entries are loaded while the
+// hints, NoHint for none. It waits only for the buckets; the entries are loaded while the
 // caller goes on.
-func (t *Table) Prefetch(hashes []uint64, guesses []uint32) {
+func (t *Table) Prefetch(hashes []uint64, hints []uint32) {
 	if len(hashes) == 0 {
 		return
 	}
-	guesses = guesses[:len(hashes)]
+	hints = hints[:len(hashes)]
 	for i, h := range hashes {
-		guesses[i] = bucketOf(t.buckets, hashOf(h))
+		hints[i] = bucketOf(t.buckets, hashOf(h))
 	}
-	prefetch(unsafe.Pointer(&t.buckets[0]), guesses)
-	t.guess(hashes, guesses)
-	prefetch(unsafe.Pointer(&t.entries[0]), guesses)
+	prefetch(unsafe.Pointer(&t.buckets[0]), hints)
+	t.findHints(hashes, hints)
+	prefetch(unsafe.Pointer(&t.entries[0]), hints)
 }
 
-// Entry returns the entry of a guess from Prefetch, without a lock.
-func (t *Table) Entry(guess uint32) *Entry { return &t.entries[guess] }
+// Entry returns the entry of a hint from Prefetch, without a lock.
+func (t *Table) Entry(hint uint32) *Entry { return &t.entries[hint] }
 
 // Twin returns the second key of an entry that was inserted with one, such as the flow's ends after
 // translation. It does not change while the entry lasts. Without the shard's lock, read it by Key.Load.
@@ -222,12 +225,12 @@ func (t *Table) Twin(e *Entry) *Key {
 	return &t.slab.twins[(uintptr(unsafe.Pointer(e))-uintptr(unsafe.Pointer(&t.entries[0])))/entrySize]
 }
 
-// PrefetchTwins loads the twins of guesses from Prefetch into the cache. It overwrites lines, which is as long.
-func (t *Table) PrefetchTwins(guesses, lines []uint32) {
-	for i, guess := range guesses {
-		lines[i] = guess / (entrySize / keySize)
+// PrefetchTwins loads the twins of hints from Prefetch into the cache. It overwrites lines, which is as long.
+func (t *Table) PrefetchTwins(hints, lines []uint32) {
+	for i, hint := range hints {
+		lines[i] = hint / (entrySize / keySize)
 	}
-	prefetch(unsafe.Pointer(&t.slab.twins[0]), lines[:len(guesses)])
+	prefetch(unsafe.Pointer(&t.slab.twins[0]), lines[:len(hints)])
 }
 
 // DeleteIf deletes the entry of a key if the function agrees. The caller holds the lock of one shard, so
@@ -279,15 +282,15 @@ func (t *Table) Lock(h uint64) *Shard {
 
 // Find locks the key's shard, as Lock does, and looks the key up. If another caller is in Shard.Await with this key,
 // Find waits for that caller.
-func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.FindGuessed(k, t.Hash(k), 0) }
+func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.FindHinted(k, t.Hash(k), NoHint) }
 
-// FindGuessed is Find for a key whose hash is h and for which Prefetch returned the guess.
-func (t *Table) FindGuessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
+// FindHinted is Find for a key whose hash is h and for which Prefetch returned the hint.
+func (t *Table) FindHinted(k *Key, h uint64, hint uint32) (*Shard, *Entry) {
 	s := t.Lock(h)
 	for s.isAwaiting(k) {
 		s.resumed.Wait()
 	}
-	if e := &t.entries[guess]; k.equal(e.Key.words()) && e.Class() != unused {
+	if e := &t.entries[hint]; k.equal(e.Key.words()) && e.Class() != unused {
 		return s, e
 	}
 	return s, s.Lookup(k, h)

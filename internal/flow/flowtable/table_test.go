@@ -262,7 +262,7 @@ func TestAwaitKeepsTheEntry(t *testing.T) {
 	require.Equal(t, 1, table.Expire(2000, 10))
 }
 
-// A reader without the lock may have guessed an entry that is deleted since, and must not take it for a flow.
+// A reader without the lock may have a hint of an entry that is deleted since, and must not take it for a flow.
 func TestDeletedEntryHasNoFlags(t *testing.T) {
 	table, k := newTable(t, Config{MaxFlows: 1}), key(1)
 	require.True(t, insert(table, k, established, 0))
@@ -436,12 +436,12 @@ func TestHashCoversTheWholeKey(t *testing.T) {
 func TestNoAllocation(t *testing.T) {
 	tab := newTable(t, Config{MaxFlows: 100, Timeouts: [Classes]time.Duration{time.Second}, Evict: []Class{0}})
 	k, now := key(1), uint32(0)
-	var guess [1]uint32
+	var hint [1]uint32
 	require.Zero(t, testing.AllocsPerRun(1000, func() {
 		now += 2000
 		h := tab.Hash(&k)
-		tab.Prefetch([]uint64{h}, guess[:])
-		s, e := tab.FindGuessed(&k, h, guess[0])
+		tab.Prefetch([]uint64{h}, hint[:])
+		s, e := tab.FindHinted(&k, h, hint[0])
 		if e == nil {
 			e = s.Insert(&k, h, now, &Start{})
 		}
@@ -472,13 +472,13 @@ func TestConcurrentUse(t *testing.T) {
 	var wg sync.WaitGroup
 	for g := range goroutines {
 		wg.Go(func() {
-			var guess [1]uint32
+			var hint [1]uint32
 			for i := range rounds {
 				now := uint32(i)
 				k := key((i*7919 + g*104729) % keys)
 				h := tab.Hash(&k)
-				tab.Prefetch([]uint64{h}, guess[:])
-				s, e := tab.FindGuessed(&k, h, guess[0])
+				tab.Prefetch([]uint64{h}, hint[:])
+				s, e := tab.FindHinted(&k, h, hint[0])
 				switch {
 				case e == nil:
 					if s.Insert(&k, h, now, &Start{Class: Class(i & 1)}) != nil {
@@ -543,7 +543,7 @@ func TestReadWithoutTheLock(t *testing.T) {
 		reading.Go(func() {
 			for mine := 0; mine == 0 || !done.Load(); {
 				k := key(rand.IntN(keys))
-				e := tab.Entry(uint32(rand.IntN(len(tab.entries)))) // a completely random guess
+				e := tab.Entry(uint32(rand.IntN(len(tab.entries)))) // a completely random hint
 				status, bound := e.Status(), e.Binding()
 				if status.Class() != established || !e.Matches(&k, status, bound) {
 					continue

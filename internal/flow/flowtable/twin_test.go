@@ -19,10 +19,10 @@ func TestTwins(t *testing.T) {
 		k, twin := key(n), key(-n)
 		with(table, k, func(s *Shard, _ *Entry) { require.NotNil(t, s.Insert(&k, table.Hash(&k), 0, &Start{Twin: &twin})) })
 
-		guess, line := make([]uint32, 1), make([]uint32, 1)
-		table.Prefetch([]uint64{table.Hash(&k)}, guess)
-		table.PrefetchTwins(guess, line)
-		if e := table.Entry(guess[0]); e.Key == k { // a guess may be wrong
+		hint, line := make([]uint32, 1), make([]uint32, 1)
+		table.Prefetch([]uint64{table.Hash(&k)}, hint)
+		table.PrefetchTwins(hint, line)
+		if e := table.Entry(hint[0]); e.Key == k { // a hint may be wrong
 			var loaded Key
 			loaded.Load(table.Twin(e))
 			require.Equal(t, twin, loaded)

@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A wrong guess only costs a lock, so nothing else shows whether guesses are right.
-func TestPrefetchGuessesEachEntryOfABucket(t *testing.T) {
+// A wrong hint only costs a lock, so nothing else shows whether hints are right.
+func TestPrefetchHintsAtEachEntryOfABucket(t *testing.T) {
 	tab := newTable(t, Config{MaxFlows: 100, Shards: 1})
 	var hashes []uint64
 	for i := range bucketLinks {
@@ -22,12 +22,12 @@ func TestPrefetchGuessesEachEntryOfABucket(t *testing.T) {
 		hashes = append(hashes, h)
 	}
 	tab.hash = hash{} // all keys hash to 0, so Close finds them in that bucket
-	guesses := make([]uint32, bucketLinks+1)
-	tab.Prefetch(append(hashes, 99<<32), guesses)
+	hints := make([]uint32, bucketLinks+1)
+	tab.Prefetch(append(hashes, 99<<32), hints)
 	for i := range bucketLinks {
-		require.Equal(t, key(i), tab.Entry(guesses[i]).Key)
+		require.Equal(t, key(i), tab.Entry(hints[i]).Key)
 	}
-	require.Zero(t, guesses[bucketLinks], "no entry has that tag")
+	require.Zero(t, hints[bucketLinks], "no entry has that tag")
 }
 
 // The index of the last entry has all bits of the mask, or is the only one with the highest.
@@ -39,10 +39,10 @@ func TestLastEntryIsFound(t *testing.T) {
 			require.True(t, insert(tab, key(i), closed, 0))
 		}
 		require.True(t, has(tab, key(flows-1)))
-		hashes, guesses := make([]uint64, 1), make([]uint32, 1)
+		hashes, hints := make([]uint64, 1), make([]uint32, 1)
 		tab.Hashes([]Key{key(flows - 1)}, hashes)
-		tab.Prefetch(hashes, guesses)
-		require.EqualValues(t, last, guesses[0])
+		tab.Prefetch(hashes, hints)
+		require.EqualValues(t, last, hints[0])
 	}
 }
 
@@ -78,11 +78,11 @@ func TestLockExcludes(t *testing.T) {
 }
 
 func TestEmptyLinksMatchNoTag(t *testing.T) {
-	tab, k, guesses := newTable(t, Config{MaxFlows: 1, Shards: 1}), key(1), make([]uint32, 1)
+	tab, k, hints := newTable(t, Config{MaxFlows: 1, Shards: 1}), key(1), make([]uint32, 1)
 	tab.Prefetch(nil, nil)
 	for tag := range uint64(3) {
-		tab.Prefetch([]uint64{tag << 32}, guesses)
-		require.Zero(t, guesses[0])
+		tab.Prefetch([]uint64{tag << 32}, hints)
+		require.Zero(t, hints[0])
 		require.Nil(t, tab.shards[0].Lookup(&k, tag<<32))
 	}
 }
