@@ -69,10 +69,10 @@ func (s *service) activeBalancer() *balancer {
 // isFailing reports whether a host cannot serve the UDP flows that it has.
 func (s *serviceState) isFailing(v *view, peer PeerID) bool {
 	failing := s.currentBalancer().Failing
-	name := ""
 	if len(failing) == 0 {
 		return false
 	}
+	name := "" // this host
 	if p := v.peer(peer); p != nil {
 		name = p.name
 	}

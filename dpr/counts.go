@@ -30,7 +30,9 @@ func (e *Engine) Live(host, service string) lb.Gauge {
 // serviceStateOf returns the state of the service with this name, which need not exist yet.
 func (e *Engine) serviceStateOf(service string) *serviceState {
 	if e.stateByName[service] == nil {
-		e.stateByName[service] = &serviceState{local: flowCounters{Counters: e.store.Counters("", service), onCountChange: &e.onCountChange}}
+		e.stateByName[service] = &serviceState{
+			local: flowCounters{Counters: e.store.Counters("", service), onCountChange: &e.onCountChange},
+		}
 	}
 	return e.stateByName[service]
 }
@@ -43,7 +45,7 @@ func (e control) OpenFlows(host, service string) int {
 	v := e.view.Load()
 	p := v.peer(v.ids[host])
 	index, known := e.serviceIndex[service]
-	if p == nil || !known || int(index) >= len(p.count) { // or the service was refused
+	if p == nil || !known || int(index) >= len(p.count) { // a service that SetServices has refused has an index, but no counters
 		return 0
 	}
 	return int(p.count[index].total())
@@ -145,7 +147,9 @@ func (s *service) refreshServing(now time.Duration) {
 	case sockets.Opened == nil:
 		s.load.serving.Store(sockets.Live.Load())
 	default:
-		chosen := uint32(s.count.served.Load()+s.count.redirectedIn.Load()) + s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
+		byEngine := uint32(s.count.served.Load() + s.count.redirectedIn.Load())
+		byOffload := s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
+		chosen := byEngine + byOffload
 		pending := s.observePending(int32(chosen-sockets.Opened.Load()), now)
 		s.load.serving.Store(sockets.Live.Load() + pending)
 	}
@@ -155,7 +159,8 @@ func (s *service) refreshServing(now time.Duration) {
 // count after pendingTime, without a visit to their entries.
 func (s *service) countBriefFlows(delta int32, now time.Duration) {
 	n := s.observePending(s.load.briefFlows.Add(delta), now)
-	if change := n - s.load.briefCounted.Swap(n); delta > 0 {
+	change := n - s.load.briefCounted.Swap(n)
+	if delta > 0 {
 		s.local.add(change)
 	} else { // mere fading must not wake the notifier, which itself refreshes the counts
 		s.local.Live.Add(change)
@@ -176,13 +181,16 @@ func (s *service) observePending(n int32, now time.Duration) int32 {
 
 // pendingTime is how long a flow counts as load without being established. It is far longer than a handshake or a
 // query takes, and short enough that a flood is soon forgotten. It is divided into pendingSteps.
-const pendingTime, pendingSteps = time.Second, 8
+const (
+	pendingTime  = time.Second
+	pendingSteps = 8
+)
 
 // A recentRise tells how far a number, which may wrap, is above its lowest value of the last pendingTime.
 type recentRise struct {
 	step atomic.Int64
 	last atomic.Int32
-	lows [pendingSteps + 1]atomic.Int32 // by step
+	lows [pendingSteps + 1]atomic.Int32 // a ring with the lowest value of each step
 }
 
 // observe records the number, and returns its rise. Goroutines that run this at once may make the result wrong by a
@@ -194,19 +202,24 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 	step := max(int64(now/length), was)
 	if step > was && r.step.CompareAndSwap(was, step) {
 		for i := max(was+1, step-pendingSteps); i <= step; i++ {
-			r.lows[i%(pendingSteps+1)].Store(last)
+			r.lowOf(i).Store(last)
 		}
 	}
-	if low := &r.lows[step%(pendingSteps+1)]; n-low.Load() < 0 {
+	if low := r.lowOf(step); n-low.Load() < 0 {
 		low.Store(n)
 	}
+	oldestStep := step + 1 // the ring wraps
 	for i := range int64(pendingSteps) {
-		rise = max(rise, n-r.lows[(step+2+i)%(pendingSteps+1)].Load())
+		rise = max(rise, n-r.lowOf(oldestStep+1+i).Load())
 	}
 	// The oldest step fades. If it went at once, each host in turn would seem the lightest, and get its peers' flows.
-	oldest := max(n-r.lows[(step+1)%(pendingSteps+1)].Load()-rise, 0)
-	return rise + oldest - int32(time.Duration(oldest)*(max(now, 0)%length)/length)
+	oldest := max(n-r.lowOf(oldestStep).Load()-rise, 0)
+	timeInStep := max(now, 0) % length
+	faded := int32(time.Duration(oldest) * timeInStep / length)
+	return rise + oldest - faded
 }
+
+func (r *recentRise) lowOf(step int64) *atomic.Int32 { return &r.lows[step%int64(len(r.lows))] }
 
 // OnCountChange (not promised) makes the engine call f once, when a flow in its table that this host serves next begins
 // or ends. f runs on the packet path, and must neither block nor call the engine. Nil withdraws it.

@@ -60,7 +60,8 @@ func (q *readyQueue) pop(p *Packet, r *route) bool {
 	if Headroom+len(d.data) <= len(p.Buf) {
 		p.Len = copy(p.Buf[Headroom:], d.data)
 	}
-	if q.head++; q.length.Add(-1) == 0 {
+	q.head++
+	if q.length.Add(-1) == 0 {
 		q.head = 0
 	}
 	return true
@@ -115,7 +116,13 @@ func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
 	if len(f.data) > 0 {
 		c.freeFragment(f, nil)
 	}
-	*f = heldFragment{append(f.data, p.Bytes()...), p.Peer, p.Mode, *key, c.now + holdTime}
+	*f = heldFragment{
+		data:    append(f.data, p.Bytes()...),
+		peer:    p.Peer,
+		mode:    p.Mode,
+		key:     *key,
+		expires: c.now + holdTime,
+	}
 	held.length.Add(1)
 	p.Verdict = ToEngine
 }
@@ -130,7 +137,8 @@ func (c *callState) releaseFragments(key *flowtable.Key, r *route) {
 	defer held.mu.Unlock()
 	ring := &held.rings[c.heldRingOf(key)]
 	for i := range ring.slots {
-		if f := &ring.slots[(ring.next+i)%heldRingLen]; len(f.data) > 0 && f.key == *key && f.expires > c.now {
+		f := &ring.slots[(ring.next+i)%heldRingLen]
+		if len(f.data) > 0 && f.key == *key && f.expires > c.now {
 			c.freeFragment(f, r)
 		}
 	}

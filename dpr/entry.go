@@ -67,7 +67,10 @@ type tcpFlow struct{ *flowtable.Entry }
 
 // A flow with flagServerFIN needs neither flagLatePacket nor flagActive, so their bits say who has acknowledged the
 // other's FIN.
-const flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
+const (
+	flagAckedByClient = flagLatePacket
+	flagAckedByServer = flagActive
+)
 
 // clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
 // every SYN counts as a new one. A reset during a handshake with a peer can replace it, too; see wasResetByClient.
@@ -105,7 +108,10 @@ func (f tcpFlow) recordServerACK(ack uint32) {
 
 // hasAckedFIN reports for each end whether it has acknowledged the other's FIN.
 func (f tcpFlow) hasAckedFIN() (client, server bool) {
-	return f.hasServerFIN() && f.Flags()&flagAckedByClient != 0, f.hasServerFIN() && f.Flags()&flagAckedByServer != 0
+	if !f.hasServerFIN() {
+		return false, false
+	}
+	return hasFlags(f.Entry, flagAckedByClient), hasFlags(f.Entry, flagAckedByServer)
 }
 
 // A udpFlow is the entry of a UDP flow. Only the serving host counts its datagrams, up to flowstate.SessionDatagrams.
@@ -148,7 +154,8 @@ func (f udpFlow) recordRequest(now uint32) {
 // clientIdle returns the time since recordRequest, to about a second. It starts anew after nine hours.
 func (f udpFlow) clientIdle(now uint32) time.Duration {
 	const ahead = 4 // units by which a batch's clock may be later than now
-	units := (now/lastSentUnit + ahead - f.Word>>udpLastSent.shift()) & udpLastSent.limit()
+	lastSent := f.Word >> udpLastSent.shift()
+	units := (now/lastSentUnit + ahead - lastSent) & udpLastSent.limit()
 	return time.Duration(max(int(units)-ahead, 0)) * lastSentUnit * time.Millisecond
 }
 

@@ -28,7 +28,8 @@ const (
 	// unresponsive. It is many round trips, and less than the life of an unconfirmed flow.
 	unresponsiveAfter = 10 * time.Second
 	// A peer that owes a response is queried again after half of its silence, within these limits.
-	shortestRetry, longestRetry = unresponsiveAfter / 2, 30 * time.Second
+	shortestRetry = unresponsiveAfter / 2
+	longestRetry  = 30 * time.Second
 	// retriesPerTimeout is how often at least that happens before a flow times out. Otherwise a peer that has
 	// recovered could lose new flows before it is noticed.
 	retriesPerTimeout = 4
@@ -56,9 +57,9 @@ type flowFacts struct {
 	timeout          time.Duration
 	// presumedOpen says that the serving host may have confirmed the flow.
 	presumedOpen bool
-	// abandoned says that the entry has lost its purpose: its peer is gone, or the handshake that it supervised is over.
-	abandoned bool
-	server    serverFacts
+	// obsolete says that the entry has lost its purpose: its peer is gone, or the handshake that it supervised is over.
+	obsolete bool
+	server   serverFacts
 }
 
 // serverFacts are what is known of the host that serves a flow.
@@ -92,7 +93,7 @@ func (f *flowFacts) nextAction() flowAction {
 		needsNoProof = isVouchedFor || hadNoChance
 	)
 	switch {
-	case f.abandoned:
+	case f.obsolete:
 		return expireFlow
 	case f.state == flowstate.Unconfirmed && needsNoProof:
 		return establishFlow
@@ -139,7 +140,8 @@ func (f *flowFacts) isDue() bool {
 // and four times that and so on up to longest, and at each multiple of longest.
 func (f *flowFacts) hasPassedMark(t, first, longest time.Duration) bool {
 	marks := func(t time.Duration) int64 {
-		return int64(bits.Len64(uint64(min(t, longest)/first))) + int64(t/longest)
+		doublings := bits.Len64(uint64(min(t, longest) / first))
+		return int64(doublings) + int64(t/longest)
 	}
 	return marks(t) != marks(max(t-f.round, 0))
 }

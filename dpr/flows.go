@@ -55,7 +55,8 @@ func (e control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 			if ok && e.hasInnerTuple(hostOf(&entry)) {
 				f.Inner = e.findInner(&entry.Key)
 			}
-			if flow := (udpFlow{&entry}); f.Proto == UDP && e.hasInnerTuple(hostOf(&entry)) {
+			if f.Proto == UDP && e.hasInnerTuple(hostOf(&entry)) {
+				flow := udpFlow{&entry}
 				f.SeenReply = flow.hasReply()
 				f.Unreplied = flow.isUnreplied()
 				f.ClientIdle = flow.clientIdle(e.millis(now))

@@ -123,7 +123,7 @@ func (pl placer) shouldDivert(j *job, peer PeerID) bool {
 	s := &j.service.sampling
 	isFirst := s.turns.Add(1)%2 == 1
 	if isFirst {
-		s.tookFirst.Store(*j.hash>>24&1 == 0)
+		s.tookFirst.Store(*j.hash>>24&1 == 0) // any bit of the secret hash is a fair coin
 	}
 	isChosen := isFirst == s.tookFirst.Load()
 	if !isChosen || !pl.balancer.localIsEligible() || int64(pl.now) < s.nextDiversion.Load() {

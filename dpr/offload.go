@@ -142,14 +142,15 @@ func (o offloadStore) tick(at time.Time) {
 	}
 	defer s.mu.Unlock()
 	if s.stop == nil {
-		if isUrgent := s.isUrgent.Swap(false); !isUrgent && now-s.began < sweepInterval {
+		isUrgent := s.isUrgent.Swap(false)
+		if !isUrgent && now-s.began < sweepInterval {
 			return
 		}
 		s.begin(now)
 		s.measureCrowding(e.cfg.MaxFlows)
 		s.next, s.stop = iter.Pull(o.Flows())
 	}
-	w := e.schedule.Load()
+	schedule := e.schedule.Load()
 	for range min(maxSweepFlows, e.queries.free()) { // a full queue must be taken first
 		f, more := s.next()
 		if !more {
@@ -170,14 +171,15 @@ func (o offloadStore) tick(at time.Time) {
 		if f.State == flowstate.Closing || f.State == flowstate.Closed {
 			round = s.endedRound
 		}
-		e.reviewOffloaded(v, w, &f, round)
+		e.reviewOffloaded(v, schedule, &f, round)
 	}
 }
 
 // begin begins a round.
 func (s *sweep) begin(now time.Duration) {
 	ended := s.last[flowstate.Closing].Load() + s.last[flowstate.Closed].Load()
-	postpones := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.lastEndedRound < endedQueryInterval
+	isWorthBatching := s.sawNew && fewEnded <= ended && ended <= manyEnded
+	postpones := isWorthBatching && now-s.lastEndedRound < endedQueryInterval
 	s.lastBegan = s.began
 	s.began = now
 	s.sawNew = false
@@ -207,7 +209,7 @@ func (s *sweep) end() {
 }
 
 // reviewOffloaded decides about one offloaded TCP flow. round is the time since the last round.
-func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, round time.Duration) {
+func (e *Engine) reviewOffloaded(v *view, schedule *reviewSchedule, f *FlowRecord, round time.Duration) {
 	p := v.peer(f.Peer)
 	now := time.Duration(e.lastTick.Load())
 	peerRemoved := f.Peer != ThisHost && p == nil
@@ -216,8 +218,8 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 	isHandshakeOver := f.Peer == ThisHost && f.State != flowstate.Embryonic
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
-		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
-		presumedOpen: true, abandoned: peerRemoved || isHandshakeOver,
+		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: schedule.timeout[f.State],
+		presumedOpen: true, obsolete: peerRemoved || isHandshakeOver,
 	}
 	if p != nil {
 		facts.server = p.facts(e.canQuery(p.id), now)

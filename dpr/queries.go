@@ -24,11 +24,15 @@ const maxRounds = 1 << 15
 
 // newReviewSchedule divides the timeouts into rounds. Without queries, each of TCP's is one round.
 func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
-	w := &reviewSchedule{interval: t.byClass(), timeout: t.byClass(), udp: flowstate.UDPTimeouts{New: t.UDPNew, Flow: t.UDP}}
+	schedule := &reviewSchedule{
+		interval: t.byClass(),
+		timeout:  t.byClass(),
+		udp:      flowstate.UDPTimeouts{New: t.UDPNew, Flow: t.UDP},
+	}
 	// A UDP flow may stop counting as load after UDPNew. Rounding up lets the last round end no sooner than the timeout.
 	udpRounds := min((t.UDP+t.UDPNew-1)/t.UDPNew, maxRounds)
-	w.interval[flowstate.UDPFlow] = (t.UDP + udpRounds - 1) / udpRounds
-	for state, limit := range w.timeout {
+	schedule.interval[flowstate.UDPFlow] = (t.UDP + udpRounds - 1) / udpRounds
+	for state, limit := range schedule.timeout {
 		interval := reviewInterval(flowstate.State(state))
 		if !canQuery || interval == 0 {
 			continue
@@ -36,9 +40,9 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 		if isConfirmed(flowstate.State(state)) {
 			interval = min(interval, limit/retriesPerTimeout)
 		}
-		w.interval[state] = min(limit, max(interval, limit/maxRounds, time.Millisecond))
+		schedule.interval[state] = min(limit, max(interval, limit/maxRounds, time.Millisecond))
 	}
-	return w
+	return schedule
 }
 
 // canQuery reports whether the sockets of a host can be asked about its connections. It may be ThisHost.
@@ -108,7 +112,7 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 
 // countRound adds a round to those that an entry has waited, and returns the times that follow from them.
 func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
-	w := e.schedule.Load()
+	schedule := e.schedule.Load()
 	state := stateOf(entry)
 	busy := state == flowstate.Unconfirmed && entry.Flags()&flagActive != 0
 	entry.ClearFlags(flagActive)
@@ -116,7 +120,7 @@ func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
 		entry.SetRenewals(cycle + entry.Renewals()%cycle) // far from its timeout, and in step with its queries
 	}
 	entry.SetRenewals(entry.Renewals() + 1)
-	f := flowFacts{state: state, round: w.interval[state], timeout: w.timeout[state], presumedOpen: isConfirmed(state)}
+	f := flowFacts{state: state, round: schedule.interval[state], timeout: schedule.timeout[state], presumedOpen: isConfirmed(state)}
 	waited := time.Duration(entry.Renewals()) * f.round
 	if !busy {
 		f.idle = waited
@@ -235,7 +239,10 @@ func (e control) RedirectedFlows() iter.Seq[FlowQuery] {
 	hasSocket := func(s flowstate.State) bool { return isOpen(s) || s == flowstate.Closing }
 	return func(yield func(FlowQuery) bool) {
 		for f := range e.store.Flows() {
-			if f.Peer != ThisHost && hasSocket(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
+			if f.Peer == ThisHost || !hasSocket(f.State) {
+				continue
+			}
+			if !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
 				return
 			}
 		}

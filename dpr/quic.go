@@ -31,8 +31,12 @@ const (
 // parseQUIC returns what follows the first byte of a short header. For a long header it returns the length of the
 // destination ID instead, but at least 1, since 0 stands for an unknown length.
 func parseQUIC(p *Packet, j *job) (short []byte, idLen uint8) {
-	const longForm, lengthOffset = 0x80, 5
-	switch data := p.Bytes()[j.hdr.L4+header.UDPLen:][:j.hdr.PayloadLen]; {
+	const (
+		longForm     = 0x80 // a bit of the first byte
+		lengthOffset = 5    // after that byte and the version
+	)
+	data := p.Bytes()[j.hdr.L4+header.UDPLen:][:j.hdr.PayloadLen]
+	switch {
 	case len(data) <= lengthOffset:
 		return nil, 0
 	case data[0]&longForm != 0:

@@ -14,12 +14,12 @@ func (s *serviceState) grantLocalQuota() {
 	if c == nil || s.load.sockets.Load() == nil || needsAllSYNs(c.Constraints) {
 		return
 	}
-	k, hasQuota := c.picker.(lb.QuotaPicker)
+	picker, hasQuota := c.picker.(lb.QuotaPicker)
 	if !hasQuota {
 		return
 	}
 	defer c.recoverPanic()
-	s.local.setLocalQuota(k.LocalQuota() - 1)
+	s.local.setLocalQuota(picker.LocalQuota() - 1)
 	if s.balancer.Load() != c {
 		s.local.setLocalQuota(0) // the snapshot was old
 	}

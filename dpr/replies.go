@@ -33,7 +33,7 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 	var mustDrop bool
 	switch {
 	case !isOwn:
-		// If an ICMP error about its SYN is dropped, the client repeats its SYN, and the entry host finds this one silent.
+		// If an ICMP error about its SYN is dropped, the client repeats its SYN, and the entry host finds this host silent.
 		mustDrop = quotesSYN(p, h)
 	case mark == noListener, flags&flagRelayed != 0: // this host is the entry host, and may give the SYN to a peer
 		mustDrop = f.rescuer.inspectReply(&r.tuple, h, mark)
@@ -47,7 +47,9 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 		return false
 	}
 	f.view.completeReplyRoute(r, flags)
-	if entryHost := f.view.peer(r.peer); mark != unmarked && !isOwn && entryHost != nil && !entryHost.noRelay {
+	entryHost := f.view.peer(r.peer)
+	canTellEntryHost := !isOwn && entryHost != nil && !entryHost.noRelay
+	if mark != unmarked && canTellEntryHost {
 		r.nat = viaEntryHost
 		h.SetWindow(p.Bytes(), uint16(mark), p.GSO.NeedsCsum)
 	}
@@ -112,7 +114,11 @@ func (f *relatedHandler) findOuter(inner *flowtable.Key, h *header.Packet, outer
 // countHeldReset tells the Steering about the reset with which the stack refuses an unknown flow. During a hold the
 // kernel shows it to the engine instead of sending it.
 func (f *relatedHandler) countHeldReset(h *header.Packet) {
-	if s := f.engine.cfg.Steering; s != nil && h.TCPFlags == header.RST && s.ShouldHold(FlowKey{Client: h.Destination(), Frontend: h.Source()}, false) {
+	s := f.engine.cfg.Steering
+	if s == nil || h.TCPFlags != header.RST {
+		return
+	}
+	if s.ShouldHold(FlowKey{Client: h.Destination(), Frontend: h.Source()}, false) {
 		f.count[heldPackets]++
 	}
 }

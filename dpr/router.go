@@ -76,7 +76,8 @@ func (r *Router) Run(ctx context.Context) error {
 		batches := new(loopProgress)
 		loops = append(loops, batches)
 		wg.Go(working, func() {
-			if err := r.readLoop(d, out, batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
+			err := r.readLoop(d, out, batches)
+			if ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
 				cancel(err)
 			}
 		})
@@ -172,7 +173,8 @@ const (
 	// and their wait does little harm until they repeat their SYNs.
 	maxBacklog = time.Second
 	// A backlog within floodMemory of the last one is taken for the same flood, and may last only maxFloodBacklog.
-	floodMemory, maxFloodBacklog = 5 * time.Second, 200 * time.Millisecond
+	floodMemory     = 5 * time.Second
+	maxFloodBacklog = 200 * time.Millisecond
 )
 
 // recordBatch records that a batch of n packets was read.
@@ -182,10 +184,18 @@ func (p *loopProgress) recordBatch(n int, now time.Time) {
 		p.since = time.Time{}
 	case p.since.IsZero():
 		p.since = now
-	case now.Sub(p.since) >= maxBacklog, now.Sub(p.since) >= maxFloodBacklog && now.Sub(p.lastBacklog) < floodMemory:
+	case now.Sub(p.since) >= p.backlogLimit(now):
 		p.lastBacklog = now
 		p.backlogged.Store(true)
 	}
+}
+
+// backlogLimit returns how long the present backlog may last.
+func (p *loopProgress) backlogLimit(now time.Time) time.Duration {
+	if now.Sub(p.lastBacklog) < floodMemory {
+		return maxFloodBacklog
+	}
+	return maxBacklog
 }
 
 // checkStuck reports whether the loop is in the same batch as at the last call.
@@ -214,7 +224,8 @@ func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
 	backlogged := false
 	for i, loop := range loops {
 		stuck = loop.checkStuck() || stuck
-		if wasBacklogged := loop.backlogged.Swap(false); i == 0 {
+		wasBacklogged := loop.backlogged.Swap(false)
+		if i == 0 {
 			backlogged = wasBacklogged
 		}
 	}
@@ -307,7 +318,8 @@ func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 			return context.Cause(ctx)
 		case <-t.wake:
 		case <-timer.C:
-			if err := out.write(pkts[:r.Engine.TakeDeferred(pkts, time.Now())], sorted); err != nil {
+			n := r.Engine.TakeDeferred(pkts, time.Now())
+			if err := out.write(pkts[:n], sorted); err != nil {
 				return fmt.Errorf("dpr: writing packets: %w", err)
 			}
 		}

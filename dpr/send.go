@@ -113,16 +113,16 @@ func (s sender) enforceMTU(p *Packet, h *header.Packet, mtu int) bool {
 	if p.maxSegmentLen(h.PayloadLen) <= mtu {
 		return true
 	}
-	switch room := mtu - (p.Len - h.PayloadLen); {
-	case h.DF || room <= 0:
-	case p.GSO.Size != 0 && h.Proto == header.ProtoTCP:
-		p.GSO.Size = uint16(room) // with shorter segments, nothing needs to be fragmented
-		return true
-	default: // the uplink fragments the datagrams of a GSO packet
-		return true
+	room := mtu - (p.Len - h.PayloadLen)
+	if h.DF || room <= 0 {
+		s.replyTooBig(p, h, mtu)
+		return false
 	}
-	s.replyTooBig(p, h, mtu)
-	return false
+	// With shorter segments, TCP needs no fragments. The datagrams of a GSO packet are fragmented by the uplink.
+	if p.GSO.Size != 0 && h.Proto == header.ProtoTCP {
+		p.GSO.Size = uint16(room)
+	}
+	return true
 }
 
 // fragmentToFit fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The first

@@ -46,7 +46,16 @@ func (r dropReason) String() string {
 		return header.Reason(r).String()
 	}
 	return [numReasons - dropNotService]string{
-		"not-service", "hop-limit", "too-big", "refused", "fragment-lost", "no-checksum", "unsolicited", "no-nat-entry", "redispatched", "bad-checksum",
+		"not-service",
+		"hop-limit",
+		"too-big",
+		"refused",
+		"fragment-lost",
+		"no-checksum",
+		"unsolicited",
+		"no-nat-entry",
+		"redispatched",
+		"bad-checksum",
 	}[r-dropNotService]
 }
 

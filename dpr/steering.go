@@ -39,7 +39,8 @@ func (e *Engine) renewClaim(entry *flowtable.Entry) {
 
 // claimOf converts an entry for the Steering. Its shard is locked.
 func (e *Engine) claimOf(entry *flowtable.Entry) FlowRecord {
-	return e.view.Load().claimOf(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
+	start := flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()}
+	return e.view.Load().claimOf(&entry.Key, e.table.Twin(entry), &start)
 }
 
 func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) FlowRecord {

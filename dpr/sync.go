@@ -28,7 +28,8 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	formerHost := NoPeer
 	if f.Proto == UDP && f.Peer != ThisHost {
 		var isBest bool
-		if formerHost, isBest = e.listings.add(f, e.clock(now)); !isBest {
+		formerHost, isBest = e.listings.add(f, e.clock(now))
+		if !isBest {
 			return true
 		}
 	}

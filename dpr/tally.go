@@ -80,7 +80,8 @@ func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
 func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.store.Counters(host, service).Completed[flowcount.PathIndex(e.addrIndex[frontend.As16()])].Load()
+	path := flowcount.PathIndex(e.addrIndex[frontend.As16()])
+	return e.store.Counters(host, service).Completed[path].Load()
 }
 
 // take returns the counts, and starts them anew. The datapath counts the completed handshakes, and never resets that count.

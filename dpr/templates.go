@@ -82,7 +82,8 @@ func (t *templateTable) lock(key flowtable.Key) templateSlot {
 // bind makes or replaces the template, and reports whether there was room.
 func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 	if s.entry == nil {
-		if s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{}); s.entry == nil {
+		s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{})
+		if s.entry == nil {
 			return false
 		}
 	}
@@ -110,7 +111,8 @@ func (pl placer) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint
 	if host == nil || !pl.balancer.isPersistent() {
 		return slot, 0
 	}
-	if slot = pl.engine.templates.lock(pl.view.templateKey(j.key)); slot.entry == nil {
+	slot = pl.engine.templates.lock(pl.view.templateKey(j.key))
+	if slot.entry == nil {
 		slot.Unlock()
 	}
 	return slot, host.Hash
@@ -191,8 +193,9 @@ func (e control) MergeTemplate(t *choice.Template, now time.Time) {
 	for s.Removed && s.next != nil {
 		s = s.next
 	}
-	key, at := v.keyOf(s.Proto, FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)})
-	if at == nil || at.index != s.index || !s.activeBalancer().isPersistent() {
+	tuple := FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)}
+	key, dialled := v.keyOf(s.Proto, tuple)
+	if dialled == nil || dialled.index != s.index || !s.activeBalancer().isPersistent() {
 		return
 	}
 	slot := e.templates.lock(v.templateKey(&key))
@@ -223,11 +226,19 @@ func (e control) Templates(now time.Time) iter.Seq[choice.Template] {
 		for entry := range e.templates.all() {
 			v := e.view.Load() // the entry's address may be new
 			s := v.services[entry.Key.Service]
+			if s == nil {
+				continue
+			}
 			t := template{&entry}
-			if s != nil && !yield(choice.Template{
-				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.frontendOf(&entry.Key).Addr(),
-				Host: t.host(), Idle: t.idleTime(e.millis(now)), Provisional: t.isProvisional(),
-			}) {
+			described := choice.Template{
+				Service:     s.Name,
+				Client:      addrOf(entry.Key.Client),
+				Frontend:    v.frontendOf(&entry.Key).Addr(),
+				Host:        t.host(),
+				Idle:        t.idleTime(e.millis(now)),
+				Provisional: t.isProvisional(),
+			}
+			if !yield(described) {
 				return
 			}
 		}

@@ -162,7 +162,8 @@ func (e *Engine) applyOffers(services []Service, news map[string]offer) error {
 		}
 	}
 	for name, o := range news {
-		policy := services[slices.IndexFunc(services, func(s Service) bool { return s.Name == name })].Policy
+		i := slices.IndexFunc(services, func(s Service) bool { return s.Name == name })
+		policy := services[i].Policy
 		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
 		err := e.Control().SetSnapshot(name, policy, r.flagUnreached(o.snapshot), constraints, o.taken)
 		r.unreported = errors.Join(r.unreported, err)

@@ -39,9 +39,11 @@ func quarterStart(h uint64) int { return int(h % 4 * quarterLinks) }
 // entry, hints holds the hashes' buckets. It needs no lock. The loop over the quarter is
 // unrolled, since a loop would double the cost.
 func (t *Table) findHints(hashes []uint64, hints []uint32) {
-	buckets, mask := t.buckets, t.mask
+	buckets := t.buckets
+	mask := t.mask
 	for i, h := range hashes {
-		b, want := &buckets[hints[i]], tag(hashOf(h), mask)
+		b := &buckets[hints[i]]
+		want := tag(hashOf(h), mask)
 		q := (*[quarterLinks]uint32)(b[quarterStart(h):])
 		entry := matchLink(0, &q[0], want, mask)
 		entry = matchLink(entry, &q[1], want, mask)
@@ -65,7 +67,7 @@ func (b *bucket) search(want, mask uint32) (entry uint32) {
 // matchLink returns the link's entry if it has the tag, and other if not. It avoids a branch,
 // which the processor could not predict.
 func matchLink(other uint32, link *uint32, want, mask uint32) uint32 {
-	if x := atomic.LoadUint32(link) ^ want; x-1 < mask {
+	if x := atomic.LoadUint32(link) ^ want; x-1 < mask { // the tags have cancelled out, and x is an entry's index
 		return x
 	}
 	return other
@@ -82,19 +84,22 @@ func (s *Shard) overflowHead(b *bucket) uint32 {
 // addLink links entry i, whose hash is h, into its bucket, in its quarter if possible.
 func (s *Shard) addLink(i uint32, e *Entry, h uint64) {
 	index := bucketOf(s.buckets, hashOf(h))
-	b, at := &s.buckets[index], quarterStart(h)
+	b := &s.buckets[index]
+	quarter := quarterStart(h)
 	e.next = 0
 	for n := range bucketLinks {
-		if link := &b[n^at]; *link == 0 {
+		at := n ^ quarter // this visits all links, those of the quarter first
+		if link := &b[at]; *link == 0 {
 			atomic.StoreUint32(link, tag(hashOf(h), s.mask)|i)
-			if n^at != lastLink {
-				e.next = index*bucketLinks + uint32(n^at)
+			if at != lastLink {
+				e.next = index*bucketLinks + uint32(at)
 			}
 			return
 		}
 	}
 	last := &s.entries[b[lastLink]&s.mask]
-	e.next, last.next = last.next, i
+	e.next = last.next
+	last.next = i
 }
 
 // removeLink removes entry i from its bucket.
@@ -129,7 +134,8 @@ func (s *Shard) refill(index, n uint32) {
 	}
 	e := &s.entries[first]
 	if n != lastLink {
-		s.entries[b[lastLink]&s.mask].next, e.next = e.next, index*bucketLinks+n
+		s.entries[b[lastLink]&s.mask].next = e.next
+		e.next = index*bucketLinks + n
 	}
 	atomic.StoreUint32(&b[n], tag(hashOf(s.table.Hash(&e.Key)), s.mask)|first)
 }

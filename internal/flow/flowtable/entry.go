@@ -29,7 +29,10 @@ func (k *Key) words() *[4]uint64 { return (*[unsafe.Sizeof(*k) / 8]uint64)(unsaf
 // call and has no branch.
 func (k *Key) equal(w *[4]uint64) bool {
 	own := (*[4]uint64)(unsafe.Pointer(k))
-	return (atomic.LoadUint64(&w[0])^own[0])|(atomic.LoadUint64(&w[1])^own[1])|(atomic.LoadUint64(&w[2])^own[2])|(atomic.LoadUint64(&w[3])^own[3]) == 0
+	return (atomic.LoadUint64(&w[0])^own[0])|
+		(atomic.LoadUint64(&w[1])^own[1])|
+		(atomic.LoadUint64(&w[2])^own[2])|
+		(atomic.LoadUint64(&w[3])^own[3]) == 0
 }
 
 // A Class is a group of entries with the same timeout. The caller decides what each class
@@ -52,10 +55,10 @@ type Entry struct {
 	// Key is the flow's key.
 	Key Key
 
-	next       uint32 // next entry of the bucket's list or of the free list, 0 at the end; or see bucket
+	next       uint32 // next entry of the bucket's list or of the free list, 0 at the end; on no list, the position of its link
 	prev, succ uint32 // neighbours in the class's ring: touched earlier, touched later
 
-	// Word means what the caller likes, who may read and write it under the lock.
+	// Word belongs to the caller, who may read and write it under the lock.
 	Word uint32
 
 	bound  Binding
@@ -81,8 +84,8 @@ type Start struct {
 	Flags uint16 // twelve bits
 	Peer  uint32 // what the flow is bound to
 	Seq   uint32 // the sequence number that is expected next
-	Word  uint32 // see Entry
-	Twin  *Key   // see Table.Twin; nil if the entry needs none
+	Word  uint32 // the first value of Entry.Word
+	Twin  *Key   // a second key, which Table.Twin returns; nil if the entry needs none
 }
 
 // fill makes an unused entry the key's.
@@ -90,7 +93,7 @@ func (e *Entry) fill(k *Key, now uint32, s *Start) {
 	e.Key.store(k)
 	e.Word = s.Word
 	e.setBinding(bind(s.Peer, s.Seq))
-	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, see Matches
+	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, since readers without the lock trust it
 }
 
 // A Binding is what a flow is bound to, and the client's sequence number.
@@ -119,8 +122,7 @@ func (s Status) Class() Class { return Class(s >> classBits & classMask) }
 // Flags returns the caller's flags.
 func (s Status) Flags() uint16 { return uint16(s >> flagsBits & flagsMask) }
 
-// Renewals returns the value of SetRenewals: how often, for the caller, Config.Renew has renewed the
-// entry.
+// Renewals returns the value of SetRenewals, in which the caller counts how often Config.Renew has kept the entry.
 func (s Status) Renewals() uint16 { return uint16(s >> renewalsBits) }
 
 // Touched returns the time of the entry's Insert or last effective Move, in milliseconds
@@ -210,7 +212,10 @@ func (k *Key) store(from *Key) {
 // Load copies a key that may be changing. Entry.Matches tells afterwards whether it was.
 func (k *Key) Load(from *Key) {
 	to, w := k.words(), from.words()
-	to[0], to[1], to[2], to[3] = atomic.LoadUint64(&w[0]), atomic.LoadUint64(&w[1]), atomic.LoadUint64(&w[2]), atomic.LoadUint64(&w[3])
+	to[0] = atomic.LoadUint64(&w[0])
+	to[1] = atomic.LoadUint64(&w[1])
+	to[2] = atomic.LoadUint64(&w[2])
+	to[3] = atomic.LoadUint64(&w[3])
 }
 
 // copy returns a copy.

@@ -24,12 +24,21 @@ func newHash() hash {
 	var b [10 * 8]byte
 	rand.Read(b[:]) // never fails
 	word := func(i int) uint64 { return binary.LittleEndian.Uint64(b[i*8:]) }
-	return hash{[4]uint64{word(0), word(1), word(2), word(3)}, word(4), word(5), word(6), word(7), word(8), word(9)}
+	return hash{
+		nh: [4]uint64{word(0), word(1), word(2), word(3)},
+		a0: word(4), a1: word(5),
+		b0: word(6), b1: word(7),
+		add0: word(8), add1: word(9),
+	}
 }
 
 // sum writes the hash of each key into sums.
 func (h *hash) sum(keys []Key, sums []uint64) {
-	nh, a0, a1, b0, b1, add0, add1 := h.nh, h.a0, h.a1, h.b0, h.b1, h.add0, h.add1
+	// Without these copies, the secret would be loaded again after each store to sums.
+	nh := h.nh
+	a0, a1 := h.a0, h.a1
+	b0, b1 := h.b0, h.b1
+	add0, add1 := h.add0, h.add1
 	sums = sums[:len(keys)]
 	for i := range keys {
 		w := keys[i].words()

@@ -14,13 +14,19 @@ type Shard struct {
 
 // init gives an unused shard its part of the entries, from base to end, which must be zero.
 func (s *Shard) init(t *Table, base, end int) {
-	s.table, s.entries, s.buckets, s.mask = t, t.entries, t.buckets, t.mask
+	s.table = t
+	s.entries = t.entries
+	s.buckets = t.buckets
+	s.mask = t.mask
 	s.resumed.L = &s.mu
-	s.base, s.end = uint32(base), uint32(end)
-	s.used, s.free = s.base+Classes, 0
+	s.base = uint32(base)
+	s.end = uint32(end)
+	s.used = s.base + Classes
+	s.free = 0
 	for c := range uint32(Classes) {
 		i := s.base + c
-		s.entries[i].prev, s.entries[i].succ = i, i
+		s.entries[i].prev = i
+		s.entries[i].succ = i
 		s.entries[i].touch(unused, 0)
 	}
 }
@@ -30,11 +36,14 @@ func (s *Shard) flush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for c := range Class(Classes) {
-		for end := s.ring(c); s.entries[end].succ != end; s.table.live.Add(-1) {
+		end := s.ring(c)
+		for s.entries[end].succ != end {
 			s.remove(&s.entries[s.entries[end].succ], Flushed)
+			s.table.live.Add(-1)
 		}
 	}
-	s.free, s.end = 0, s.used
+	s.free = 0
+	s.end = s.used
 }
 
 // ring returns the end of the ring of a class.
@@ -72,7 +81,7 @@ func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 	b := &s.buckets[bucketOf(s.buckets, hashOf(h))]
 	want := tag(hashOf(h), s.mask)
 	for _, link := range b {
-		if x := link ^ want; x-1 < s.mask {
+		if x := link ^ want; x-1 < s.mask { // the tags have cancelled out, and x is an entry's index
 			if e := &s.entries[x]; k.equal(e.Key.words()) {
 				return e
 			}
@@ -108,8 +117,9 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 
 // reserve claims room for one more entry in the table and in the shard.
 func (s *Shard) reserve() bool {
+	isShardFull := s.free == 0 && s.used == s.end
 	// In a flood the table stays full. The load then saves two writes to a line that all shards share.
-	if s.free == 0 && s.used == s.end || s.table.live.Load() >= s.table.max {
+	if isShardFull || s.table.live.Load() >= s.table.max {
 		return false
 	}
 	return s.table.claim()
@@ -189,7 +199,8 @@ func (s *Shard) remove(e *Entry, cause Cause) {
 	i := s.unlink(e)
 	s.removeLink(i, e)
 	e.setStatus(Status(unused) << classBits) // without flags, for readers that hold no lock
-	e.next, s.free = s.free, i
+	e.next = s.free
+	s.free = i
 }
 
 // link appends entry i to the ring of a class.
@@ -202,8 +213,10 @@ func (s *Shard) link(i uint32, e *Entry, class Class, now uint32) {
 	if last != end && int32(now-last.Touched()) < 0 {
 		now = last.Touched()
 	}
-	e.prev, e.succ = end.prev, s.ring(class)
-	last.succ, end.prev = i, i
+	e.prev = end.prev
+	e.succ = s.ring(class)
+	last.succ = i
+	end.prev = i
 	if e.Class() != class || e.Touched() != now { // otherwise it is new
 		e.touch(class, now)
 	}
@@ -214,7 +227,8 @@ func (s *Shard) link(i uint32, e *Entry, class Class, now uint32) {
 func (s *Shard) unlink(e *Entry) uint32 {
 	before, after := &s.entries[e.prev], &s.entries[e.succ]
 	i := before.succ
-	before.succ, after.prev = e.succ, e.prev
+	before.succ = e.succ
+	after.prev = e.prev
 	s.count[e.Class()]--
 	return i
 }

@@ -133,7 +133,8 @@ func New(cfg Config) (*Table, error) {
 		return nil, fmt.Errorf("flowtable: no memory for MaxFlows %d, choose fewer: %w", cfg.MaxFlows, err)
 	}
 	runtime.AddCleanup(t, func(s slab) { _ = s.release() }, t.slab) // it fails only for memory that is not mapped
-	t.entries, t.buckets = t.slab.entries, t.slab.buckets
+	t.entries = t.slab.entries
+	t.buckets = t.slab.buckets
 	t.mask = 1<<bits.Len(uint(len(t.entries)-1)) - 1
 	for i := range t.shards { // each gets a part of the entries; the hash decides which buckets it has
 		t.shards[i].init(t, i*slots, (i+1)*slots)
@@ -222,7 +223,8 @@ func (t *Table) Entry(hint uint32) *Entry { return &t.entries[hint] }
 // Twin returns the second key of an entry that was inserted with one, such as the flow's ends after
 // translation. It does not change while the entry lasts. Without the shard's lock, read it by Key.Load.
 func (t *Table) Twin(e *Entry) *Key {
-	return &t.slab.twins[(uintptr(unsafe.Pointer(e))-uintptr(unsafe.Pointer(&t.entries[0])))/entrySize]
+	offset := uintptr(unsafe.Pointer(e)) - uintptr(unsafe.Pointer(&t.entries[0]))
+	return &t.slab.twins[offset/entrySize]
 }
 
 // PrefetchTwins loads the twins of hints from Prefetch into the cache. It overwrites lines, which is as long.
