@@ -108,9 +108,11 @@ type flowRecord struct {
 	Proto Proto
 	// Peer (not promised) serves the flow, and may be ThisHost.
 	Peer PeerID
-	// ISN (not promised) is the sequence number of the client's SYN. During the handshake, a reset outside the window
-	// replaces it, and so does a relayed reply that will cause such a reset.
+	// ISN (not promised) is the sequence number of the client's latest SYN.
 	ISN uint32
+	// ResetEarlier (not promised) says that the client has reset an earlier connection on the same ports since that SYN,
+	// or that a relayed reply will make it do so.
+	ResetEarlier bool
 	// State (not promised) is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
 	State flowstate.State
 	// Age (not promised) is the time since the flow entered its state, to the second.
@@ -154,7 +156,7 @@ type offload interface {
 	// room or of a path to the peer, it is served here.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find (not promised) reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
-	// State, Idle, ISN, Generation, Relayed, SeenReply and IDLen.
+	// State, Idle, ISN, ResetEarlier, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
 	// SetRelayed (not promised) sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)

@@ -49,6 +49,9 @@ const (
 	// flagRelayed marks a flow whose replies pass the entry host's engine, whatever the mode of its peer is. For a flow
 	// that was dialled here and stays here, that ends with the handshake.
 	flagRelayed
+	// flagResetEarlier marks a flow to a peer whose client has reset an earlier connection on the same ports since its
+	// last SYN, or is about to.
+	flagResetEarlier
 )
 
 // hasFlags reports whether an entry has all of some flags.
@@ -73,13 +76,19 @@ const (
 )
 
 // clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
-// every SYN counts as a new one. A reset during a handshake with a peer can replace it, too; see wasResetByClient.
+// every SYN counts as a new one.
 func (f tcpFlow) clientISN() uint32 { return f.Word }
 
-// setClientISN does nothing after the server's FIN.
+// isRetransmission reports whether a SYN with this number goes on with the attempt that the last SYN has begun.
+func (f tcpFlow) isRetransmission(seq uint32) bool {
+	return seq == f.clientISN() && !hasFlags(f.Entry, flagResetEarlier)
+}
+
+// setClientISN records the client's latest SYN. It does nothing after the server's FIN.
 func (f tcpFlow) setClientISN(isn uint32) {
 	if !f.hasServerFIN() {
 		f.Word = isn
+		f.ClearFlags(flagResetEarlier)
 	}
 }
 

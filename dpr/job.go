@@ -73,6 +73,7 @@ func (c *callState) findBinding(j *job, entry *flowtable.Entry) *binding {
 		b.Peer = hostOf(entry)
 		b.State = stateOf(entry)
 		b.ISN = tcpFlow{entry}.clientISN()
+		b.ResetEarlier = hasFlags(entry, flagResetEarlier)
 		b.Relayed = entry.Flags()&flagRelayed != 0
 	default:
 		b.Peer = ThisHost

@@ -19,15 +19,16 @@ import (
 // A modelFlow is what the model knows about a connection: no more than the documents say
 // about the table of flows.
 type modelFlow struct {
-	state      string
-	host       string // the host that serves it
-	isn        uint32
-	next       uint32 // the next sequence number from the client
-	counted    bool
-	socketGone bool
-	late       bool
-	seqJumped  bool
-	seen       time.Time // time of the last packet
+	state        string
+	host         string // the host that serves it
+	isn          uint32
+	resetEarlier bool
+	next         uint32 // the next sequence number from the client
+	counted      bool
+	socketGone   bool
+	late         bool
+	seqJumped    bool
+	seen         time.Time // time of the last packet
 }
 
 // modelLimits are the idle times from the documents. If a peer confirms a flow, it lives on, so with queries the model
@@ -64,7 +65,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 			return "reset"
 		}
 	}
-	if f != nil && opens && seq != f.isn && (f.state == "closing" && f.host == "local" || f.state == "closed") {
+	if f != nil && opens && (seq != f.isn || f.resetEarlier) && (f.state == "closing" && f.host == "local" || f.state == "closed") {
 		f = nil
 	}
 	if f == nil {
@@ -99,7 +100,7 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			f.state, f.socketGone, f.seqJumped = "embryonic", false, false
 			f.begin()
 		}
-		if f.state == "closing" && seq != f.isn { // the host stays, in case the SYN is forged
+		if f.state == "closing" && (seq != f.isn || f.resetEarlier) { // the host stays, in case the SYN is forged
 			f.state, f.seqJumped, f.next, open = "unconfirmed", false, seq+1, true
 			f.begin()
 		}
@@ -107,11 +108,11 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			f.next = seq + 1
 		}
 		if open || f.state == "embryonic" {
-			f.isn = seq
+			f.isn, f.resetEarlier = seq, false
 		}
 	case flags&rst != 0:
 		if f.state == "embryonic" && f.host != "local" && seq-f.isn-1 >= 64<<10 { // it is for an earlier connection
-			f.isn = seq
+			f.resetEarlier = true
 		} else if within(seq, f.next, 64<<10) && !f.seqJumped {
 			next := "closed"
 			if f.host != "local" && (open || f.state == "closing") { // only its host knows

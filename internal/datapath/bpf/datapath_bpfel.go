@@ -77,22 +77,23 @@ type datapathFirstFragment struct {
 }
 
 type datapathFlow struct {
-	_         structs.HostLayout
-	ClientSeq uint32
-	LastSeen  uint32
-	Since     uint32
-	Peer      uint32
-	Counter   uint32
-	State     uint32
-	Relayed   uint8
-	SeenReply uint8
-	ManySyns  uint8
-	Path      uint8
-	Quic      uint8
-	IdLen     uint8
-	IdsShown  uint16
-	IdTag     uint32
-	Datagrams uint32
+	_            structs.HostLayout
+	ClientSeq    uint32
+	LastSeen     uint32
+	Since        uint32
+	Peer         uint32
+	Counter      uint32
+	State        uint32
+	Relayed      uint8
+	SeenReply    uint8
+	ManySyns     uint8
+	Path         uint8
+	Quic         uint8
+	IdLen        uint8
+	IdsShown     uint16
+	IdTag        uint32
+	Datagrams    uint16
+	ResetEarlier uint16
 }
 
 type datapathFlowKey struct {

@@ -92,7 +92,7 @@ var transitions = map[string]struct {
 	"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7},
 	"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100},
 	"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100},
-	"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 101 + firstWindow},
+	"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100},
 	"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100},
 	"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100},
 	"FIN":               {flowOpen, finFlag, 7, 0, flowClosing, 100},
@@ -113,12 +113,18 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 			f := lookUp[datapathFlow](t, flows, &key)
 			f.State, f.ClientSeq, f.LastSeen, f.Since = tt.was, 100, 0, 0
 			f.ManySyns = 0
+			f.ResetEarlier = 0
+			if tt.clients != 100 { // the new SYN must clear the mark
+				f.ResetEarlier = 1
+			}
 			require.NoError(t, flows.Put(&key, &f))
 			count := &k.progs.counters.at(f.Counter).Live
 			count.Store(live[tt.was])
 			k.run(t, k.progs.objects.Ingress, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
 			f.State, f.ClientSeq, f.LastSeen = tt.is, tt.clients, now
-			f.ManySyns = map[bool]uint8{true: 1}[tt.clients != 100]
+			resetsEarlier := tt.flags == rstFlag && tt.is == flowOpening
+			f.ResetEarlier = map[bool]uint16{true: 1}[resetsEarlier]
+			f.ManySyns = map[bool]uint8{true: 1}[tt.clients != 100 || resetsEarlier]
 			if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 				f.Since = now
 			}
@@ -129,7 +135,7 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 	}
 }
 
-// A relayed reply from an earlier connection replaces the ISN, as the client's reset is going to.
+// A relayed reply from an earlier connection marks the flow, as the client's reset is going to.
 func repliesInHandshakes(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	defer k.install(t, s, tunnelAndBackPeer)()
@@ -138,28 +144,31 @@ func repliesInHandshakes(t *testing.T, k *runner, s testAddrs) {
 	key := keyOf(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}})
 	const isn, earlier = 100, 1 << 30
 	for name, tt := range map[string]struct {
-		state     uint32
-		flags     dprtest.Flags
-		ack, isn  uint32
-		seenReply uint8
+		state        uint32
+		flags        dprtest.Flags
+		ack          uint32
+		resetEarlier uint16
+		seenReply    uint8
 	}{
-		"SYN-ACK":                   {flowOpening, synFlag | ackFlag, isn + 1, isn, 1},
-		"answer to a forged packet": {flowOpening, ackFlag, isn + 1, isn, 0},
-		"earlier ACK":               {flowOpening, ackFlag, earlier, earlier, 0},
-		"earlier SYN-ACK":           {flowOpening, synFlag | ackFlag, earlier, earlier, 0},
-		"earlier reset":             {flowOpening, rstFlag | ackFlag, earlier, isn, 0},
-		"ACK while open":            {flowOpen, ackFlag, earlier, isn, 0},
+		"SYN-ACK":                   {flowOpening, synFlag | ackFlag, isn + 1, 0, 1},
+		"answer to a forged packet": {flowOpening, ackFlag, isn + 1, 0, 0},
+		"earlier ACK":               {flowOpening, ackFlag, earlier, 1, 0},
+		"earlier SYN-ACK":           {flowOpening, synFlag | ackFlag, earlier, 1, 0},
+		"earlier reset":             {flowOpening, rstFlag | ackFlag, earlier, 0, 0},
+		"ACK while open":            {flowOpen, ackFlag, earlier, 0, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := lookUp[datapathFlow](t, flows, &key)
 			f.State = tt.state
 			f.ClientSeq = isn
 			f.SeenReply = 0
+			f.ResetEarlier = 0
 			require.NoError(t, flows.Put(&key, &f))
 			reply := dprtest.TCP(s.own, s.client, dprtest.Options{Flags: tt.flags, Seq: 5, Ack: tt.ack})
 			k.expect(t, "redirect, to client", encapsulated(peer, own, reply, false))
 			f = lookUp[datapathFlow](t, flows, &key)
-			require.Equal(t, tt.isn, f.ClientSeq)
+			require.EqualValues(t, isn, f.ClientSeq)
+			require.Equal(t, tt.resetEarlier, f.ResetEarlier)
 			require.Equal(t, tt.seenReply, f.SeenReply)
 		})
 	}

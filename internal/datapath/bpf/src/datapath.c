@@ -257,6 +257,14 @@ static __always_inline void flow_track_datagram(struct packet *p, struct flow *f
 		f->datagrams++;
 }
 
+/* flow_mark_reset_earlier records that a client resets an earlier connection on the flow's ports. That tells the
+ * engine why the client repeats its SYN. */
+static __always_inline void flow_mark_reset_earlier(struct flow *f)
+{
+	f->reset_earlier = 1;
+	f->many_syns = 1;
+}
+
 /* flow_track_client tells whether a client's packet belongs to the flow that has its tuple, and updates the
  * flow's state.
  *
@@ -282,11 +290,13 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 
 		/* If the serving host still has an earlier connection on these ports, the client must reset that
 		 * connection, with its sequence number (RFC 9293, section 3.5.1). So a reset that does not continue
-		 * the SYN belongs to the flow, too. It is recorded as if it were another SYN, which tells the
-		 * engine why the client repeats its SYN; see dpr/handshake.go. */
-		const int resets_earlier_connection = p->tcp.rst && !continues_syn;
-
-		if (is_syn(p) || resets_earlier_connection) {
+		 * the SYN belongs to the flow, too. */
+		if (p->tcp.rst && !continues_syn) {
+			flow_mark_reset_earlier(f);
+			return 1;
+		}
+		if (is_syn(p)) {
+			f->reset_earlier = 0;
 			f->many_syns |= f->client_seq != bpf_ntohl(p->tcp.seq);
 			f->client_seq = bpf_ntohl(p->tcp.seq);
 			return 1;
@@ -970,10 +980,8 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	if (p->flow.protocol == IPPROTO_UDP) {
 		flow_track_datagram(p, f);
 	} else if (f->state == FLOW_OPENING && is_from_earlier_connection(p, f)) {
-		/* The client will reset the earlier connection with this number. It is recorded now, as
-		 * flow_track_client would record that reset. */
-		f->many_syns = 1;
-		f->client_seq = bpf_ntohl(p->tcp.ack_seq);
+		/* The client will answer with a reset, which may come later than the engine's timers. */
+		flow_mark_reset_earlier(f);
 	} else if (p->tcp.syn) {
 		f->seen_reply = 1;
 	}
