@@ -40,8 +40,8 @@ func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
 	o.binder.bindFlow(p, j, at.peer, false)
 }
 
-// dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is supervised, the host's reply
-// and the client's ACK pass the engine.
+// dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is supervised, the host's
+// reply and the client's ACK pass the engine.
 func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSupervised bool) {
 	if peer != ThisHost {
 		stripSYNData(p, j.hdr)

@@ -32,7 +32,8 @@ const (
 	dropUnsolicited
 	// dropNoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	dropNoNATEntry
-	// dropRedispatched: the packet's SYN goes to another host. It is the first host's reset, or a client's ACK that came early.
+	// dropRedispatched: the packet's SYN goes to another host. It is the first host's reset, or a client's ACK that came
+	// early.
 	dropRedispatched
 	// dropBadChecksum: a client's SYN has a wrong checksum. The serving host's stack checks those of all other packets.
 	dropBadChecksum

@@ -79,8 +79,8 @@ func (f *FlowRecord) correctsPlacement(known *FlowRecord, placingFor time.Durati
 	return greatestAge < listingTime
 }
 
-// firstPlacement is the time at which the engine placed its first UDP flow, on its clock. That may be long after its start,
-// if the network comes up late.
+// firstPlacement is the time at which the engine placed its first UDP flow, on its clock. That may be long after its
+// start, if the network comes up late.
 type firstPlacement struct{ at atomic.Pointer[time.Duration] }
 
 // note is called for each UDP flow that gets a host, unless its client is direct.
@@ -111,7 +111,8 @@ func (f *FlowRecord) isSettled() bool {
 const listingTime = 30 * time.Second
 
 // listings remember which peers have lately listed which UDP flows. A flow that has moved is still listed by its former
-// host, and that host's list may come first. The flow's own record cannot tell, since the client's next datagram renews it.
+// host, and that host's list may come first. The flow's own record cannot tell, since the client's next datagram renews
+// it.
 type listings struct {
 	mu      sync.Mutex
 	byFlow  map[FlowKey]listing

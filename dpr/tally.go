@@ -84,7 +84,8 @@ func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) 
 	return e.store.Counters(host, service).Completed[path].Load()
 }
 
-// take returns the counts, and starts them anew. The datapath counts the completed handshakes, and never resets that count.
+// take returns the counts, and starts them anew. The datapath counts the completed handshakes, and never resets that
+// count.
 func (t *pathTally) take(allCompleted uint32) evidence.Tally {
 	completed := allCompleted - t.completed
 	t.completed = allCompleted
