@@ -385,6 +385,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 		Now:        now,
 		Members:    members,
 		Events:     events,
+		Lossy:      n.prober.Results().ListLossy(),
 		Joining:    current.joining,
 		Frontends:  n.current.Load().frontendAddrs(),
 		LostAddrs:  current.own.Lost,

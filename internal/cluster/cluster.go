@@ -63,6 +63,8 @@ type Input struct {
 	Awaited []string
 	// Far says by ID whether a peer is at another site. A peer that is left out stays as it was, or is near at first.
 	Far map[string]bool
+	// Lossy are the IDs of the peers whose paths lose many probes. Probes show that much sooner than reports do.
+	Lossy []string
 }
 
 // Output is the state that the host should have, and the I/O to start. It is never changed, so any
@@ -132,6 +134,7 @@ func (m *Machine) Step(in Input) *Output {
 	m.out = &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
 
 	m.observeMembers(in.Members)
+	m.observeLoss(in.Lossy)
 	m.self = m.describeSelf(&in)
 	for i := range in.Events {
 		m.handleEvent(&in.Events[i])

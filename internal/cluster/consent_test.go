@@ -57,6 +57,27 @@ func TestLossyHostIsUnreachableOnlyWhenItDies(t *testing.T) {
 	require.Less(t, s.timeUntil(time.Minute, s.isTaken(a)), 12*time.Second)
 }
 
+// Reports are too few to show a bad link before chance hides its host for the first time.
+func TestHostWithLossyPathsKeepsItsAddressUntilItDies(t *testing.T) {
+	countTakeovers := func(lossyPeers ...string) (n int) {
+		for seed := range uint64(100) {
+			s := newStory(t, 3, func(w *world) { w.rng = rand.New(rand.NewPCG(seed, 0)) })
+			a := s.hosts[0]
+			a.lossOut = 70
+			for _, h := range s.hosts {
+				h.lossyPeers = lossyPeers
+			}
+			s.runFor(30 * time.Second)
+			n += s.counts[takeovers]
+			s.powerOff(a)
+			require.Less(t, s.timeUntil(time.Minute, s.isTaken(a)), 12*time.Second)
+		}
+		return n
+	}
+	require.Positive(t, countTakeovers())
+	require.Zero(t, countTakeovers("a"))
+}
+
 func TestTakeoverWaitsForAPeerThatHasLatelyReported(t *testing.T) {
 	s := newStory(t, 3)
 	s.stopRouter(s.hosts[1])

@@ -85,7 +85,8 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 		return
 	}
 	// On a bad link three lost pings are common, and must not cost the peer its UDP flows or its addresses.
-	mayBeChance := p.heardBadly && m.since(p.lastSeen) < m.cfg.GracePeriod
+	hasBadLink := p.heardBadly || p.lossy
+	mayBeChance := hasBadLink && m.since(p.lastSeen) < m.cfg.GracePeriod
 	if isDecisive && mayBeChance {
 		return
 	}

@@ -160,7 +160,7 @@ func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
 		Now: w.timeAt(w.now), Events: r.events, Frontends: h.frontends, Joining: w.now < r.started+joinTime,
-		NoTakeover: h.noTakeover, Awaited: h.awaited, Far: h.far, Members: make([]reports.Member, 0, len(w.hosts)-1),
+		NoTakeover: h.noTakeover, Awaited: h.awaited, Far: h.far, Lossy: h.lossyPeers, Members: make([]reports.Member, 0, len(w.hosts)-1),
 	}
 	for i := range w.hosts {
 		if e := &r.table[i]; e.report != nil && w.duration(w.now-e.received) < time.Hour {

@@ -71,6 +71,7 @@ type peer struct {
 	timely       bool      // it is reporting, and its last report is not late
 	far          bool      // it is at another site
 	heardBadly   bool      // many of its reports were lost before the last one that came here
+	lossy        bool      // its path has lost many probes at some time since its last timely report
 	pinned       bool      // the flows that it serves for others outlive its router
 	lastReceived time.Time // when its last report was read here
 	lastReport   time.Time // when it is known to have reported, here or elsewhere
@@ -179,6 +180,14 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	}
 	p.lastReceived = reported
 	m.recordReport(p, m.earliestArrival(reported))
+}
+
+// observeLoss takes the verdicts of the probes. A late peer stays lossy, since it may no longer be probed.
+func (m *Machine) observeLoss(lossy []string) {
+	for _, p := range m.peers {
+		staysLossy := p.lossy && !p.timely
+		p.lossy = staysLossy || slices.Contains(lossy, p.ID)
+	}
 }
 
 // earliestArrival returns when a message that was read at a time may have arrived. After a stall it may have

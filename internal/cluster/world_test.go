@@ -70,6 +70,8 @@ type timing struct {
 
 // A host is a machine with one address, at which both peers and clients reach it.
 type host struct {
+	lossyPeers []string // what its probes have found
+
 	n          int
 	id         string
 	node       netip.AddrPort

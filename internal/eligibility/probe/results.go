@@ -82,6 +82,16 @@ func (r *Results) IsLossy(peer string) bool {
 	return slices.ContainsFunc(r.byPeer[peer], func(p pathResult) bool { return p.Loss > 0 })
 }
 
+// ListLossy returns the peers whose paths lose many packets, in any order.
+func (r *Results) ListLossy() (peers []string) {
+	for peer := range r.byPeer {
+		if r.IsLossy(peer) {
+			peers = append(peers, peer)
+		}
+	}
+	return peers
+}
+
 // Evidence returns what the probes say about the path to a peer for one of this host's frontends.
 func (r *Results) Evidence(peer, service string, frontend netip.Addr) (_ eligibility.Probe, problem string) {
 	if r.assumed != dpr.NoPath {
