@@ -16,6 +16,9 @@ type Avoidance struct {
 	Ejected []Unserved
 	// IsTotal says that this leaves no path to the peer.
 	IsTotal bool
+	// ReleasesUnreplied says that the UDP flows which the peer has never answered should move. They have no session to
+	// lose, and a firewall that drops them would otherwise swallow them for good.
+	ReleasesUnreplied bool
 }
 
 // HeedGuesses returns an Avoidance for each host, given the final verdicts. It is the only way in which a guess takes
@@ -58,14 +61,9 @@ func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
 			}
 		}
 		a.IsTotal = len(a.Ejected) > 0 && len(a.Ejected) == len(paths)
+		a.ReleasesUnreplied = len(a.Ejected) > 0 && h.Ejection == EjectedNoReplies
 	}
 	return avoidances
-}
-
-// ReleasesUnreplied reports whether the UDP flows that the peer has never answered should move. They have no session to
-// lose, and a firewall that drops them would otherwise swallow them for good.
-func (a *Avoidance) ReleasesUnreplied() bool {
-	return slices.ContainsFunc(a.Ejected, func(u Unserved) bool { return u.Reason == NoReplies })
 }
 
 // listUsablePaths returns the paths to a host against which no fact speaks.

@@ -76,3 +76,13 @@ func TestEachFrontendNeedsItsOwnAlternative(t *testing.T) {
 	require.False(t, a.IsTotal)
 	require.Equal(t, []Unserved{{first, newCause(NoReplies)}}, a.Ejected)
 }
+
+func TestLossKeepsNoFlowAtAServerThatAnswersNobody(t *testing.T) {
+	hosts := withPaths(hostsWithChecks("ppp"))
+	hosts[1].Lossy = true
+	hosts[2].Lossy = true
+	hosts[2].Ejection = EjectedNoReplies
+	avoidances := HeedGuesses(hosts, Evaluate(hosts, true))
+	require.False(t, avoidances[1].ReleasesUnreplied)
+	require.True(t, avoidances[2].ReleasesUnreplied)
+}

@@ -147,7 +147,7 @@ func (o *Outcome) applyGuesses(s *ServiceConfig, snap *lb.Snapshot, avoidances [
 		a := &avoidances[i]
 		o.Constraints.Guesses = append(o.Constraints.Guesses, a.Guesses...)
 		hasMovableFlows := s.Proto == dpr.UDP && s.Persistence == 0 // a bound client's flow would only return
-		if hasMovableFlows && a.ReleasesUnreplied() {
+		if hasMovableFlows && a.ReleasesUnreplied {
 			o.ReleasesUnreplied[i] = true
 		}
 		if !a.IsTotal {
