@@ -83,6 +83,7 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 	list = doctor.MergeUnreachable(list)
 	list = append(list, doctor.ExamineDistances(&s)...)
 	list = append(list, doctor.CompareSettings(described)...)
+	list = append(list, doctor.JudgeLoss(described)...)
 	list = append(list, doctor.JudgeDryRuns(described)...)
 	if name := cmp.Or(req.URL.Query().Get("name"), r.extras.Load().DNSName); name != "" {
 		list = append(list, doctor.ExamineName(ctx, &s, name, described)...)

@@ -191,7 +191,6 @@ func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
 		h.examinePaths(f, id, &theirs)
 	}
 	if running {
-		h.examineLoss(f, id, &theirs)
 		f.add("reports", id, "bad", text)
 	}
 }
@@ -233,6 +232,9 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 		hint := fmt.Sprintf("%s, and give both the same key: %v", h.firewallHint(), err)
 		if slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.OK }) {
 			hint = "unless one of them lacks processor time, " + hint
+		}
+		if listLoss(h.Status)[id] > 0 {
+			hint = "fix the packet loss first"
 		}
 		if h.Refusal != "" {
 			hint = "fix keys and IDs first"

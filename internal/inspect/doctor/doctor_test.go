@@ -183,14 +183,30 @@ func TestJudgeDryRun(t *testing.T) {
 	}
 }
 
-func TestBothEndsNameALossyPathAlike(t *testing.T) {
-	a := Host{Status: &status.Status{ID: "a", Paths: map[string][]probe.PathStatus{"b": {{Loss: 28}, {Loss: 28}}, "c": {{}}}}}
-	b := Host{Status: &status.Status{ID: "b", Paths: map[string][]probe.PathStatus{"a": {{Loss: 31}}}}}
-	var f findings
-	a.examineLoss(&f, "b", new(Describe(b.Status)))
-	b.examineLoss(&f, "a", new(Describe(a.Status)))
-	a.examineLoss(&f, "c", new(Description))
-	require.Contains(t, f.list[0].Text, "between a and b loses about 31 %")
-	require.Equal(t, f.list[0].Text, f.list[1].Text)
-	require.Equal(t, "ok", f.list[2].Level)
+func TestLossIsNamedOnce(t *testing.T) {
+	for name, tt := range map[string]struct {
+		measured lossTable
+		want     []string
+	}{
+		"none":                         {lossTable{"a": nil, "b": nil}, nil},
+		"two hosts":                    {lossTable{"a": {"b": 28}, "b": {"a": 31}}, []string{"between a and b loses about 31 %"}},
+		"one path":                     {lossTable{"a": nil, "b": {"a": 31}, "c": nil}, []string{"between a and b"}},
+		"a host that does not respond": {lossTable{"a": {"b": 40}, "c": {"b": 50}}, []string{"b loses about 45 % of its packets on the paths to a, c,"}},
+		"a host and a path":            {lossTable{"a": {"b": 9, "c": 9, "d": 9, "e": 9}, "d": {"e": 20}}, []string{"a loses", "between d and e"}},
+		"all paths":                    {lossTable{"a": {"b": 9, "c": 9}, "b": {"c": 9}}, []string{"a and b", "a and c", "b and c"}},
+	} {
+		described := make(map[string]Description)
+		for host, byPeer := range tt.measured {
+			paths := make(map[string][]probe.PathStatus)
+			for peer, percent := range byPeer {
+				paths[peer] = []probe.PathStatus{{Loss: percent}}
+			}
+			described[host] = Describe(&status.Status{Paths: paths})
+		}
+		lines := Summarize(JudgeLoss(described))
+		require.Len(t, lines, len(tt.want), name)
+		for i, want := range tt.want {
+			require.Contains(t, lines[i], want, name)
+		}
+	}
 }

@@ -43,9 +43,6 @@ func Summarize(list []Finding) (lines []string) {
 
 // includes reports whether the words of a finding differ from the problem's only in the names of its host and peer.
 func (p *problem) includes(f *Finding, words []string) bool {
-	if f.What == "packet loss" { // both ends of a path give the same text
-		return f.Text == p.first.Text
-	}
 	// Two broken hosts are two problems, unlike two paths through one network.
 	blamesPeer := f.What == "eligibility" || f.Presence != ""
 	if blamesPeer && f.Peer != p.first.Peer {
