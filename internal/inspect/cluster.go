@@ -320,13 +320,8 @@ func whyClientsNeed(s *status.Status) string {
 	if why := s.NoStandby.Why; why != "" {
 		return fmt.Sprintf("no peer can take over its address (%s)", why)
 	}
-	// A serving host sends such replies to the address's owner, and never to its standby.
-	for _, paths := range s.Paths {
-		for _, p := range paths {
-			if p.Mode == dpr.TunnelAndBack {
-				return "replies return through it, even after a takeover"
-			}
-		}
+	if s.RepliesReturn() {
+		return "replies return through it, even after a takeover"
 	}
 	return ""
 }

@@ -240,3 +240,16 @@ func (s *Status) StateOf(m *reports.Member) string {
 	}
 	return m.State.String()
 }
+
+// RepliesReturn reports whether some peer sends its replies back through this host. A takeover does not save such
+// connections, since the replies go to the address's owner, and never to its standby.
+func (s *Status) RepliesReturn() bool {
+	for _, paths := range s.Paths {
+		for _, p := range paths {
+			if p.Mode == dpr.TunnelAndBack {
+				return true
+			}
+		}
+	}
+	return false
+}
