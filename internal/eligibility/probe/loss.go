@@ -41,6 +41,7 @@ const (
 // The verdict holds for all paths to the peer, since they normally share their links.
 type lossMeter struct {
 	path     *probedPath // the one that is measured
+	model    *candidate  // the path's last best candidate; heavy loss often leaves it without one
 	detector loss.Detector
 	alerts   bool // this host has noticed the loss by itself, so its probes carry an alert
 
@@ -60,14 +61,18 @@ type lossProbe struct {
 	repliedAt time.Time // zero without a reply
 }
 
-// suspectLoss starts to measure a path, unless its peer has a meter already.
+// suspectLoss starts to measure a path, unless its peer is known to be lossy.
 func (p *pathTable) suspectLoss(x *probedPath, alerts bool) {
-	if x.best == nil || p.meters[x.key.peer] != nil {
+	if x.best == nil || p.lossTo(x.key.peer) > 0 {
 		return
 	}
-	m := &lossMeter{path: x, alerts: alerts}
-	m.detector.Add(1)
-	p.meters[x.key.peer] = m
+	m := p.meters[x.key.peer]
+	if m == nil {
+		m = &lossMeter{path: x, alerts: alerts}
+		m.detector.Add(1)
+		p.meters[x.key.peer] = m
+	}
+	m.dueAt = time.Time{} // a measurement that was put off goes on at once
 }
 
 // handleAlert starts to measure the path to a peer that has sent an alert. It sends none back, or the two would never stop.
@@ -146,7 +151,7 @@ func (p *pathTable) startMeasurement(m *lossMeter, now time.Time) bool {
 // evaluateLoss ends a measurement if it has a verdict, or cannot get one now.
 func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log func(string, int)) {
 	if hasVerdict := m.settle(); !hasVerdict {
-		if m.path.best == nil || len(m.unsettled) >= maxUnsettled {
+		if len(m.unsettled) >= maxUnsettled {
 			m.rest(now)
 		}
 		return
@@ -202,7 +207,10 @@ func (m *lossMeter) rest(now time.Time) {
 
 // nextProbe returns a probe like those of the path's best candidate. It is as long, since a bad cable hits long packets most.
 func (m *lossMeter) nextProbe(now time.Time) probe {
-	c := candidate{mode: m.path.best.mode, mtu: m.path.best.mtu, seq: rand.Uint32() &^ alertBit}
+	if m.path.best != nil {
+		m.model = m.path.best
+	}
+	c := candidate{mode: m.model.mode, mtu: m.model.mtu, seq: rand.Uint32() &^ alertBit}
 	if m.alerts {
 		c.seq |= alertBit
 	}
@@ -231,7 +239,7 @@ func (c *candidate) countReply(port uint16) (showsLoss bool) {
 	if port != c.lastPort {
 		return false // the reply is late, and the others may be, too
 	}
-	showsLoss = c.ok && c.unanswered > 0
+	showsLoss = c.hasWorked && c.unanswered > 0
 	c.unanswered = 0
 	return showsLoss
 }

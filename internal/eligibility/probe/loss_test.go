@@ -113,6 +113,27 @@ func TestLossIsNoticedAndForgotten(t *testing.T) {
 	}
 }
 
+// Heavy loss also breaks the path now and then, which must not put off its measurement.
+func TestHeavierLossIsNoticedNoLater(t *testing.T) {
+	const runs = 100
+	timeOfNineInTen := func(percent int) time.Duration {
+		var times []time.Duration
+		for seed := range uint64(runs) {
+			withLink(t, seed, func(_ *testing.T, l *link) {
+				l.set(losing(percent, time.Millisecond))
+				times = append(times, l.timeUntil(true))
+			})
+		}
+		slices.Sort(times)
+		t.Logf("%d %%: noticed after %v in the median, %v in nine of ten runs, %v at most", percent, times[runs/2], times[runs*9/10], times[runs-1])
+		return times[runs*9/10]
+	}
+	limit := timeOfNineInTen(30)
+	for _, percent := range []int{50, 70, 80, 90} {
+		require.LessOrEqual(t, timeOfNineInTen(percent), limit, "%d %%", percent)
+	}
+}
+
 func TestWhatIsNoLossyPath(t *testing.T) {
 	phase := func(cycle time.Duration) time.Duration { return time.Duration(time.Now().UnixNano()) % cycle }
 	for name, f := range map[string]fate{

@@ -110,6 +110,7 @@ type candidate struct {
 	pending int    // probes since the last reply
 	ok      bool   // a reply has come, and fewer than probeFall probes were lost since
 
+	hasWorked  bool   // it has been ok at some time; the probes before that were not lost by chance
 	lastPort   uint16 // the source port of its last probe
 	unanswered int    // probes that lack a reply, since the last one that got it before the next was sent
 }
@@ -570,15 +571,19 @@ func (p *pathTable) handleReply(h *header.Packet, now time.Time, log func(*probe
 	}
 	p.timeReply(x, h.DstPort, now)
 	matches := func(c candidate) bool { return c.seq == seq }
+	showsLoss := false
 	if i := slices.IndexFunc(x.candidates, matches); i >= 0 {
-		if showsLoss := x.candidates[i].countReply(h.DstPort); showsLoss {
-			p.suspectLoss(x, true)
-		}
-		x.candidates[i].pending = 0
-		x.candidates[i].ok = true
+		c := &x.candidates[i]
+		showsLoss = c.countReply(h.DstPort)
+		c.pending = 0
+		c.ok = true
+		c.hasWorked = true
 	} else { // each number in bySeq belongs to a candidate or to a trial
 		trial := slices.IndexFunc(x.trials[:], matches)
 		x.raiseSize(x.trials[trial].mtu)
 	}
 	p.evaluatePath(x, log)
+	if showsLoss {
+		p.suspectLoss(x, true)
+	}
 }
