@@ -149,7 +149,7 @@ func (m *Machine) Step(in Input) *Output {
 		}
 		m.stepTakeover(p, &in)
 	}
-	m.watchRivals()
+	m.checkRivals()
 	m.stepSync(&in)
 	m.stepVerifier()
 	for _, r := range in.Wanted {

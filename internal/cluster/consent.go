@@ -42,7 +42,8 @@ func (m *Machine) askForConsent() {
 			continue
 		}
 		m.request(p, Sync, nil)
-		if asked++; asked == maxAsked {
+		asked++
+		if asked == maxAsked {
 			return
 		}
 	}

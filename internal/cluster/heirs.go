@@ -10,7 +10,7 @@ import (
 )
 
 // All hosts hear all, but few act. A host's heirs are the first three of its peers that report. Those that could take
-// it over come first, and among equals rank decides. Only the heirs watch the host closely, take it over, and tell the
+// it over come first, and among equals rank decides. Only the heirs ping the host often, take it over, and tell the
 // others that it is gone. So the work for one host's fault grows with the cluster, and not with its square.
 //
 // Each host finds the heirs by itself, from the reports that it gets. While hosts hear different peers, more than three
@@ -87,7 +87,10 @@ func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 // (rendezvous hashing, Thaler and Ravishankar 1998).
 func rank(owner, peer string) uint64 {
 	var room [2*reports.MaxIDLen + 1]byte
-	return siphash.Hash(0, 0, append(append(append(room[:0], owner...), 0), peer...))
+	pair := append(room[:0], owner...)
+	pair = append(pair, 0)
+	pair = append(pair, peer...)
+	return siphash.Hash(0, 0, pair)
 }
 
 // describeSelf returns what this host's reports say about it, as far as that decides who is an heir.
@@ -102,7 +105,7 @@ func (m *Machine) describeSelf(in *Input) reports.Member {
 }
 
 // spreadDeparture makes the next syncs tell that a peer is dead or has left. Its heirs tell all hosts. Any other host
-// that tellsHeirs tells only them, which is for news that they may not have.
+// tells only the heirs, and only if tellsHeirs says that they may not have the news.
 func (m *Machine) spreadDeparture(gone *peer, tellsHeirs bool) {
 	tellsAll := m.isHeir(&m.self, gone.Member)
 	for _, p := range m.peers {

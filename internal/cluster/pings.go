@@ -20,7 +20,7 @@ const (
 )
 
 // pingLate starts the pings that are due: first the urgent ones, and of each kind first those that have waited longest.
-// awaited are the peers whose death clients would feel at once; see Input.Awaited.
+// awaited are the peers whose death clients would feel at once.
 func (m *Machine) pingLate(awaited []string) {
 	var urgent, lazy []*peer
 	underWay := 0

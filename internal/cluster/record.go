@@ -121,7 +121,7 @@ func (p *Peer) record(now time.Time) Record {
 		r.SinceRetired = now.Sub(p.retiredAt)
 	}
 	for i := range p.Services {
-		r.Offers = append(r.Offers, Offer{p.Services[i].ID, p.Services[i].Frontends})
+		r.Offers = append(r.Offers, Offer{Service: p.Services[i].ID, Frontends: p.Services[i].Frontends})
 	}
 	return r
 }

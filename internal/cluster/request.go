@@ -71,7 +71,7 @@ type Event struct {
 	// Records are those of Sync, PeerRecords and Inherit.
 	Records []Record
 	// Hears says for Sync whether the peer hears the hosts that are late according to this host's records. It lacks those
-	// of which the peer cannot tell; see [Output.Hears].
+	// of which the peer cannot tell.
 	Hears map[string]bool
 }
 

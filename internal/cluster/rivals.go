@@ -21,12 +21,12 @@ type rivalry struct {
 	incarnation uint64
 	handovers   uint32
 	checkedAt   time.Time
-	// isUnwatched says that the peer is late, and was a rival at some time since. It may have the addresses by now.
-	isUnwatched bool
+	// isUnheard says that the peer is late, and was a rival at some time since. It may have the addresses by now.
+	isUnheard bool
 }
 
-// watchRivals notices if another host may have had this host's addresses.
-func (m *Machine) watchRivals() {
+// checkRivals notices if another host may have had this host's addresses.
+func (m *Machine) checkRivals() {
 	m.detectConflicts()
 	for _, p := range m.peers {
 		if p.timely {
@@ -74,11 +74,11 @@ func (m *Machine) checkReportOf(p *peer) {
 		m.suspectClaim()
 	}
 	if isReplaced { // nobody can tell what the peer's last router did at its end
-		if r.isUnwatched || m.isRival(p) {
+		if r.isUnheard || m.isRival(p) {
 			m.suspectClaim()
 		}
 	}
-	if r.isUnwatched { // if this host was cut off, the report of a standby that it has never heard of may be next
+	if r.isUnheard { // if this host was cut off, the report of a standby that it has never heard of may be next
 		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods) + p.Delay)
 	}
 	*r = rivalry{incarnation: p.Incarnation, handovers: p.Handovers, checkedAt: m.now}
@@ -89,9 +89,9 @@ func (m *Machine) checkAbsenceOf(p *peer) {
 	r := &p.rivalry
 	switch {
 	case m.holdsFor(p):
-		r.isUnwatched = r.isUnwatched || m.isRival(p)
-	case r.isUnwatched: // it may have been this host's standby until it failed
-		r.isUnwatched = false
+		r.isUnheard = r.isUnheard || m.isRival(p)
+	case r.isUnheard: // it may have been this host's standby until it failed
+		r.isUnheard = false
 		m.suspectClaim()
 	}
 }

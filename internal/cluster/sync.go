@@ -65,7 +65,7 @@ func (m *Machine) stepSync(in *Input) {
 		} else {
 			p.pauseSyncs()
 		}
-		mayHaveUnknownFlows := offline || p.rivalry.isUnwatched || !m.isSynced(p)
+		mayHaveUnknownFlows := offline || p.rivalry.isUnheard || !m.isSynced(p)
 		if mayHaveUnknownFlows && m.holdsFor(p) {
 			unsynced = true
 		}

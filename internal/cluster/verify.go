@@ -23,7 +23,9 @@ type routerID struct {
 	incarnation uint64
 }
 
-func routerOf(r *reports.Report) routerID { return routerID{r.ID, r.Node, r.Incarnation} }
+func routerOf(r *reports.Report) routerID {
+	return routerID{id: r.ID, node: r.Node, incarnation: r.Incarnation}
+}
 
 type verifier struct {
 	inFlight map[routerID]time.Time    // when each request was sent
@@ -38,19 +40,19 @@ type verifyFailures struct {
 }
 
 func (m *Machine) startVerification(e *Event) {
-	c := &m.verifier
-	if e.Report == nil || !e.Report.Node.IsValid() || len(c.inFlight) >= MaxVerifications {
+	v := &m.verifier
+	if e.Report == nil || !e.Report.Node.IsValid() || len(v.inFlight) >= MaxVerifications {
 		return
 	}
 	key := routerOf(e.Report)
-	if _, isOpen := c.inFlight[key]; isOpen || m.mayBeDuplicateID(key) {
+	if _, isOpen := v.inFlight[key]; isOpen || m.mayBeDuplicateID(key) {
 		return
 	}
-	if c.inFlight == nil {
-		c.inFlight = make(map[routerID]time.Time)
-		c.failures = make(map[string]verifyFailures)
+	if v.inFlight == nil {
+		v.inFlight = make(map[routerID]time.Time)
+		v.failures = make(map[string]verifyFailures)
 	}
-	c.inFlight[key] = m.now
+	v.inFlight[key] = m.now
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
 }
 
@@ -60,12 +62,12 @@ const duplicateIDPeriods = 10
 
 // mayBeDuplicateID reports whether a report may be from a second host with a peer's ID, which a new load table
 // cannot tell.
-func (m *Machine) mayBeDuplicateID(c routerID) bool {
-	p := m.findPeer(c.id)
+func (m *Machine) mayBeDuplicateID(router routerID) bool {
+	p := m.findPeer(router.id)
 	if p == nil || !p.inherited {
 		return false
 	}
-	return p.Node != c.node && m.since(m.started) < m.periods(duplicateIDPeriods)
+	return p.Node != router.node && m.since(m.started) < m.periods(duplicateIDPeriods)
 }
 
 // finishVerification handles the result of a Verify request. If the report was confirmed, the driver has made its
@@ -74,7 +76,7 @@ func (m *Machine) finishVerification(e *Event) {
 	if e.Report == nil {
 		return
 	}
-	c := &m.verifier
+	v := &m.verifier
 	key := routerOf(e.Report)
 	p := m.findPeer(key.id)
 	isCurrentRouter := p != nil && p.Incarnation == key.incarnation
@@ -82,35 +84,35 @@ func (m *Machine) finishVerification(e *Event) {
 		p.pinned = e.Pinned
 		m.out.Save = true
 	}
-	if _, isOpen := c.inFlight[key]; !isOpen {
+	if _, isOpen := v.inFlight[key]; !isOpen {
 		return
 	}
-	delete(c.inFlight, key)
+	delete(v.inFlight, key)
 
 	hasResponded := e.OK || e.Refused
 	if hasResponded {
-		delete(c.failures, key.id)
+		delete(v.failures, key.id)
 		return
 	}
-	earlier, isKnown := c.failures[key.id]
-	if isKnown || len(c.failures) < MaxVerifications {
-		c.failures[key.id] = verifyFailures{count: earlier.count + 1, due: m.now.Add(e.Report.Period), node: key.node}
+	earlier, isKnown := v.failures[key.id]
+	if isKnown || len(v.failures) < MaxVerifications {
+		v.failures[key.id] = verifyFailures{count: earlier.count + 1, due: m.now.Add(e.Report.Period), node: key.node}
 	}
 }
 
 // stepVerifier forgets the verifications that are too old, and fills in the output's Verifying and Unverified.
 func (m *Machine) stepVerifier() {
-	c := &m.verifier
-	if len(c.inFlight)+len(c.failures) == 0 {
+	v := &m.verifier
+	if len(v.inFlight)+len(v.failures) == 0 {
 		return
 	}
-	maps.DeleteFunc(c.inFlight, func(_ routerID, sent time.Time) bool { return m.since(sent) > callTimeout+m.periods(settlePeriods) })
-	maps.DeleteFunc(c.failures, func(_ string, s verifyFailures) bool { return m.since(s.due) > m.cfg.GracePeriod })
-	for key := range c.inFlight {
+	maps.DeleteFunc(v.inFlight, func(_ routerID, sent time.Time) bool { return m.since(sent) > callTimeout+m.periods(settlePeriods) })
+	maps.DeleteFunc(v.failures, func(_ string, s verifyFailures) bool { return m.since(s.due) > m.cfg.GracePeriod })
+	for key := range v.inFlight {
 		m.out.Verifying = append(m.out.Verifying, key.node)
 	}
 	m.out.Unverified = make(map[string]netip.AddrPort)
-	for id, s := range c.failures {
+	for id, s := range v.failures {
 		if s.count >= maxLostPings {
 			m.out.Unverified[id] = s.node
 		}

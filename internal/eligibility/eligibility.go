@@ -126,7 +126,7 @@ func (h *Host) evaluate() Verdict {
 	v := Verdict{Cause: h.healthCause()}
 	for i := range h.Paths {
 		if cause := h.Paths[i].cause(h); cause.Reason != None {
-			v.Unserved = append(v.Unserved, Unserved{h.Paths[i].Frontend, cause})
+			v.Unserved = append(v.Unserved, Unserved{Frontend: h.Paths[i].Frontend, Cause: cause})
 		}
 	}
 	servesNoFrontend := len(h.Paths) > 0 && len(v.Unserved) == len(h.Paths)

@@ -57,7 +57,7 @@ func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
 			}
 			a.Guesses = append(a.Guesses, choice.Guess{Host: h.ID, Frontend: p.Frontend, Kind: kind})
 			if kind.Ejects() {
-				a.Ejected = append(a.Ejected, Unserved{p.Frontend, cause})
+				a.Ejected = append(a.Ejected, Unserved{Frontend: p.Frontend, Cause: cause})
 			}
 		}
 		a.IsTotal = len(a.Ejected) > 0 && len(a.Ejected) == len(paths)

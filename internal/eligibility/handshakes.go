@@ -27,7 +27,8 @@ const (
 	failureTTL = 10 * time.Minute
 	// A peer's replies are relayed for baseRelayTime, and twice as long after each further verdict. Only clients can
 	// find out that they are no longer dropped, and those wait a second if they still are.
-	baseRelayTime, maxRelayTime = 10 * time.Minute, 24 * time.Hour
+	baseRelayTime = 10 * time.Minute
+	maxRelayTime  = 24 * time.Hour
 )
 
 // A PathKey names the path to a host for the connections of one service and frontend.

@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/evidence"
 )
 
-// A server that fails at once has the fewest connections, and would attract all new ones. So each host watches
+// A server that fails at once has the fewest connections, and would attract all new ones. So each host judges
 // its own servers. It reports its verdict, and all peers act on it at once.
 //
 // Nothing here knows a protocol, so a server is only ever compared with the others, and clients can make any server
@@ -118,7 +118,7 @@ type timedSample struct {
 	added time.Time
 }
 
-// isAborted reports whether the client left before it could expect a reply, as probes and port checks do.
+// isAborted reports whether the client left before it could expect a reply, as health checks and port scans do.
 func (s *timedSample) isAborted() bool {
 	return s.Ended && s.Bytes == 0 && !s.ByServer && s.Duration < minClientWait
 }
@@ -126,9 +126,9 @@ func (s *timedSample) isAborted() bool {
 // Add adds the samples since the last call, and judges the server. Call it several times a second, also without any.
 func (d *OutlierDetector) Add(samples []evidence.Sample, now time.Time) {
 	for _, s := range samples {
-		d.all = append(d.all, timedSample{s, now})
+		d.all = append(d.all, timedSample{Sample: s, added: now})
 		if s.Redirected {
-			d.redirected = append(d.redirected, timedSample{s, now})
+			d.redirected = append(d.redirected, timedSample{Sample: s, added: now})
 		}
 	}
 	d.lastAdd = now
@@ -161,7 +161,7 @@ func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time)
 			d.lastReply = now
 			ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
 		} else if len(d.pending) < maxSamples {
-			d.pending = append(d.pending, timedSample{s, now})
+			d.pending = append(d.pending, timedSample{Sample: s, added: now})
 		}
 	}
 	isSilentToAll := now.Sub(d.lastReply) >= quietTime
@@ -327,7 +327,8 @@ func isSimilar(a, b uint32) bool {
 		return a == b
 	}
 	difference := max(a, b) - min(a, b)
-	return difference <= 2+b/64
+	tolerance := 2 + b/64 // an error message may include a time or an ID
+	return difference <= tolerance
 }
 
 // A window holds a server's latest connections.

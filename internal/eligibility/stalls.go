@@ -83,8 +83,10 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 	for key, c := range s.paths {
 		was := c.stage
 		s.evaluate(key, c, now)
-		switch is := s.stageOf(key); {
+		is := s.stageOf(key)
+		switch {
 		case is == was:
+			// There is nothing to list.
 		case is == PathStalled:
 			changes[key] = Stalled
 		case was == PathStalled:

@@ -48,8 +48,12 @@ const (
 	serverClosed // the program has closed its last socket
 )
 
-// Health is the verdict on a server; see reports.ServiceReport.
-type Health struct{ Healthy, Slow, Unchecked bool }
+// Health is the verdict on a server.
+type Health struct {
+	Healthy   bool // it may get clients
+	Slow      bool // its last check has timed out
+	Unchecked bool // it must get no clients until its first check has ended
+}
 
 // NewMonitor returns a Monitor without services.
 func NewMonitor(link network.Stack, log *slog.Logger) *Monitor {

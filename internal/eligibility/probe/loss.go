@@ -175,6 +175,7 @@ func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log f
 // settle counts the probes whose fate is known by now, and reports whether they have led to a verdict.
 func (m *lossMeter) settle() (hasVerdict bool) {
 	for {
+		// The probes before the first one with a reply are lost, so its index is their number.
 		lost := slices.IndexFunc(m.unsettled, func(q lossProbe) bool { return !q.repliedAt.IsZero() })
 		if lost < 0 {
 			return false

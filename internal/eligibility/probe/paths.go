@@ -44,7 +44,7 @@ const (
 	whyProbing = "the host is new or was silent, and is being probed"
 	whyNoReply = "no reply comes from the frontend: the path is blocked in at least one direction, or the peer does not accept that address," +
 		" which must be in its alias_prefixes if it is on another network"
-	// A peer may report an address of its configuration without having it; see frontends.Own.AsReported.
+	// A peer may report an address of its configuration without having it.
 	whySharedNoReply = "no reply comes from the frontend, which both hosts list: one of them does not have it now," +
 		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
 	whyFixedMode = "no reply comes %v, and the configuration allows no other forwarding mode: unblock that one, or remove path"
@@ -112,7 +112,7 @@ type candidate struct {
 
 	hasWorked  bool   // it has been ok at some time; the probes before that were not lost by chance
 	lastPort   uint16 // the source port of its last probe
-	unanswered int    // probes that lack a reply, since the last one that got it before the next was sent
+	unanswered int    // probes without a reply, since the last reply that came in time
 }
 
 // A pathTable has the state of all paths, and decides which probes are due. It does no I/O. One goroutine owns it, and
@@ -169,7 +169,8 @@ func (p *pathTable) publish() {
 			status.Loss = p.lossTo(key.peer)
 			status.NoTunnel = status.Mode == dpr.L2 && !x.relays
 			status.Narrow = x.mtu < dpr.MaxPacket
-			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
+			result := pathResult{PathStatus: status, mtu: x.mtu, hasResult: x.hasResult, relays: x.relays}
+			results[key.peer] = append(results[key.peer], result)
 		}
 	}
 	p.outdated = false
@@ -556,7 +557,7 @@ func (x *probedPath) newProbe(c *candidate, now time.Time) probe {
 	p := datapath.NewSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
 	p.Peer = x.peer
 	p.Verdict = dpr.ToPeer
-	return probe{p, c.mode, c.mtu}
+	return probe{Packet: p, mode: c.mode, mtu: c.mtu}
 }
 
 // handleReply records the reply to a probe.

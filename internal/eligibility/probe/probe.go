@@ -112,10 +112,10 @@ func (p *Prober) SetPeers(own *frontends.Own, keys []clusterkey.Signer, peers []
 	cadence.Signal(p.rewired)
 }
 
-// Observe gives the next round of probes the latest reports. Only the paths to the peers in inUse are watched closely;
+// Observe gives the next round of probes the latest reports. Only the paths to the peers in inUse are in every round;
 // the others take turns. The Prober keeps both arguments, which must not change.
 func (p *Prober) Observe(peers []cluster.Peer, inUse map[string]bool) {
-	p.observed.Store(&observed{peers, inUse})
+	p.observed.Store(&observed{peers: peers, inUse: inUse})
 }
 
 // Results returns what the probes have found so far.
@@ -194,7 +194,8 @@ func (p *Prober) sendAll(probes []probe) {
 // receiveReplies passes the replies that are waiting to the table.
 func (p *Prober) receiveReplies() {
 	for range len(p.replies) {
-		p.handleReply(new(<-p.replies))
+		reply := <-p.replies
+		p.handleReply(&reply)
 	}
 }
 
@@ -264,7 +265,7 @@ func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list
 		if i < 0 {
 			i = len(list)
 			list = append(list, probeTarget{
-				key:    pathKey{m.ID, frontend},
+				key:    pathKey{peer: m.ID, frontend: frontend},
 				peer:   w.ids[m.ID],
 				from:   probeSource(node, frontend),
 				tag:    probeTag(w.key, node, m.Node.Addr()),
@@ -290,7 +291,7 @@ func probeSource(node, frontend netip.Addr) netip.Addr {
 }
 
 // Filter returns a device that delivers what d does, but for probes and their replies, which go to the Prober.
-func (p *Prober) Filter(d dpr.Device) dpr.Device { return filter{d, p} }
+func (p *Prober) Filter(d dpr.Device) dpr.Device { return filter{Device: d, prober: p} }
 
 type filter struct {
 	dpr.Device

@@ -15,13 +15,14 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
-// A Description has a host's time and addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.
+// A Description is what a host tells the doctor about itself. Its reports say too little, for example to tell a mistake
+// from NAT or VRRP.
 type Description struct {
 	Time    time.Time      `json:"time"`
 	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
-	MTU     map[string]int `json:"mtu"`     // see status.Status.RouteMTU
+	MTU     map[string]int `json:"mtu"`     // that of its route to each peer
 	Loss    map[string]int `json:"loss"`    // in percent, for the peers whose paths are lossy
 
 	Settings []status.CommonSetting   `json:"settings"`
@@ -78,7 +79,7 @@ func ExamineName(ctx context.Context, s *status.Status, name string, described m
 	}
 	var hosts []namedHost
 	for _, m := range s.Members {
-		hosts = append(hosts, namedHost{m, described[m.ID]})
+		hosts = append(hosts, namedHost{Member: m, Description: described[m.ID]})
 	}
 	faults, notes := compareName(name, found, hosts)
 	if len(notes) > 0 {
@@ -100,19 +101,24 @@ func compareName(name string, found []netip.Addr, hosts []namedHost) (faults, no
 			}
 		}
 		if len(family) > 0 {
-			f, n := compareFamily(name, family, hosts, len(found) < partialAnswerSize)
-			faults, notes = append(faults, f...), append(notes, n...)
+			isComplete := len(found) < partialAnswerSize
+			newFaults, newNotes := compareFamily(name, family, hosts, isComplete)
+			faults = append(faults, newFaults...)
+			notes = append(notes, newNotes...)
 		}
 	}
 	return faults, notes
 }
 
-// compareFamily is compareName for the addresses of one family. If they are not complete, no host is missed.
+// compareFamily is compareName for the addresses of one family. A host that the name lacks is a fault only if the
+// answer is complete.
 func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete bool) (faults, notes []string) {
 	running := slices.DeleteFunc(slices.Clone(hosts), func(h namedHost) bool { return h.State == reports.Down })
-	var unnamed, additions []string
+	cannotBeInAnswer := func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) }
+	var unnamed []string   // the hosts that the name lacks
+	var additions []string // the advice for each of them
 	for _, h := range running {
-		own := slices.DeleteFunc(slices.Clone(h.Frontends), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })
+		own := slices.DeleteFunc(slices.Clone(h.Frontends), cannotBeInAnswer)
 		if len(own) > 0 && !slices.ContainsFunc(found, h.hasFrontend) {
 			unnamed = append(unnamed, h.ID)
 			additions = append(additions, fmt.Sprintf("%s lacks %s of %s: add it", name, joinAddrs(own, " or "), h.ID))
@@ -120,16 +126,20 @@ func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete 
 	}
 	var translated []netip.Addr
 	for _, a := range found {
+		if slices.ContainsFunc(running, func(h namedHost) bool { return h.hasFrontend(a) }) {
+			continue
+		}
 		holder := slices.IndexFunc(running, func(h namedHost) bool { return h.has(a) })
 		isNear := func(h namedHost) bool {
 			return h.hasFrontend(a) || slices.ContainsFunc(h.Has, func(p netip.Prefix) bool { return p.Contains(a) })
 		}
+		// NAT needs a host that the address could lead to, and a gateway in between.
+		mayBeTranslated := len(unnamed) > 0 && !slices.ContainsFunc(hosts, isNear)
 		switch {
-		case slices.ContainsFunc(running, func(h namedHost) bool { return h.hasFrontend(a) }):
 		case holder >= 0:
 			notes = append(notes, fmt.Sprintf("%s includes %v, which %s has but no service lists, so its connections are not balanced: "+
 				"add it to addrs, on all hosts if it moves between them", name, a, running[holder].ID))
-		case len(unnamed) == 0 || slices.ContainsFunc(hosts, isNear): // no host is left that it could lead to, or no gateway is in between
+		case !mayBeTranslated:
 			faults = append(faults, fmt.Sprintf("%s includes %v, but no running host has that address: remove it", name, a))
 		default:
 			translated = append(translated, a)

@@ -49,7 +49,7 @@ func (f *findings) addPresence(presence Presence, what, peer, level, text string
 	if text == "" {
 		level = "ok"
 	}
-	f.list = append(f.list, Finding{f.host, peer, what, level, text, presence})
+	f.list = append(f.list, Finding{Host: f.host, Peer: peer, What: what, Level: level, Text: text, Presence: presence})
 }
 
 // addResult adds the result of a check, from its error.
@@ -86,29 +86,48 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 	examineHost(f, h.Status)
 	examineExclusions(f, h.Status)
 	f.add("keys and IDs", "", "bad", h.Refusal)
-	outsiders := h.Ignored
-	examineOutsiders(f, outsiders)
+	examineOutsiders(f, h.Ignored)
 	for _, id := range hosts {
 		if id == h.ID {
 			continue
 		}
-		state := reports.Down.String()
-		if i := slices.IndexFunc(h.Members, func(m reports.Member) bool { return m.ID == id }); i >= 0 {
-			state = h.StateOf(&h.Members[i])
-			if o := slices.IndexFunc(outsiders, func(o reports.IgnoredHost) bool { return o.Addr == h.Members[i].Node.Addr() }); o >= 0 {
-				f.addPresence(peerIsOn, "reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", h.ID, id, setting.StripPackageNames(outsiders[o].Reason.Error())))
-				continue
-			}
+		if why := h.whyIgnored(id); why != "" {
+			f.addPresence(peerIsOn, "reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", h.ID, id, why))
+			continue
 		}
-		examining.Go(ctx, func() { h.examinePeer(ctx, f, id, state) })
+		examining.Go(ctx, func() { h.examinePeer(ctx, f, id) })
 	}
 	examining.Wait()
-	h.examineHealth(f, len(outsiders) > 0)
+	h.examineHealth(f)
 	return f.list
 }
 
+// findMember returns the member with an ID, or nil.
+func (h *Host) findMember(id string) *reports.Member {
+	for i := range h.Members {
+		if h.Members[i].ID == id {
+			return &h.Members[i]
+		}
+	}
+	return nil
+}
+
+// whyIgnored says why this host ignores the reports from a member's address, or returns "".
+func (h *Host) whyIgnored(id string) string {
+	member := h.findMember(id)
+	if member == nil {
+		return ""
+	}
+	for _, outsider := range h.Ignored {
+		if outsider.Addr == member.Node.Addr() {
+			return setting.StripPackageNames(outsider.Reason.Error())
+		}
+	}
+	return ""
+}
+
 // examineHealth adds what /healthz says. Broken paths are left to examinePaths.
-func (h *Host) examineHealth(f *findings, hasOutsiders bool) {
+func (h *Host) examineHealth(f *findings) {
 	health, err := h.CheckHealth()
 	if err != nil {
 		f.add("health", "", "bad", err.Error())
@@ -120,6 +139,7 @@ func (h *Host) examineHealth(f *findings, hasOutsiders bool) {
 	}
 
 	// Outsiders show that the port is open. They and lost peers have findings that say what to do.
+	hasOutsiders := len(h.Ignored) > 0
 	hasLostPeers := len(h.PresumedUnreachable) > 0 || len(h.PresumedDead) > 0
 	if hasOutsiders || hasLostPeers || len(h.SyncFailed) > 0 || h.Joining {
 		return
@@ -140,7 +160,8 @@ const broadcastHint = "list all hosts in peers, since broadcasts do not leave a 
 
 // usesBroadcast reports whether this host sends its reports to a broadcast address.
 func usesBroadcast(s *status.Status) bool {
-	_, ok := (&Description{Has: network.Prefixes(), Targets: s.Targets}).broadcast()
+	own := Description{Has: network.Prefixes(), Targets: s.Targets}
+	_, ok := own.broadcast()
 	return ok
 }
 
@@ -169,13 +190,18 @@ func (h *Host) hintForNoPeers() string {
 }
 
 // examinePeer checks the paths to and from another host.
-func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
+func (h *Host) examinePeer(ctx context.Context, f *findings, id string) {
+	member := h.findMember(id)
+	state := reports.Down.String()
+	if member != nil {
+		state = h.StateOf(member)
+	}
 	unreachable := state == status.Unreachable || state == status.Dead
 	silent := unreachable || state == "down" || state == "stale"
-	i := slices.IndexFunc(h.Members, func(m reports.Member) bool { return m.ID == id })
-	hasStandby := slices.ContainsFunc(h.Takeovers, func(t status.Takeover) bool { return t.Host == id }) // which replies to ARP for it
+	hasStandby := slices.ContainsFunc(h.Takeovers, func(t status.Takeover) bool { return t.Host == id })
+	canAskByARP := member != nil && !hasStandby // a standby would reply in the peer's place
 	switch {
-	case silent && i >= 0 && !hasStandby && h.DropsPackets(ctx, h.Members[i].Node):
+	case silent && canAskByARP && h.DropsPackets(ctx, member.Node):
 		f.addPresence(peerIsOn, "reports", id, "bad", fmt.Sprintf("%s is on, but drops packets of %s: run \"carom doctor\" there, since its connection tracking table may be full; or %s",
 			id, h.ID, h.firewallHint()))
 		return
@@ -262,10 +288,12 @@ func clockAhead(sent time.Time, took time.Duration, theirs time.Time) time.Durat
 
 // examinePaths adds the results of the probes, which take the same paths as clients' packets.
 func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
-	filtered, broken := "", ""
+	var filtered, broken string
 	for _, p := range h.Paths[id] {
-		at := p.Frontend.Addr()
-		floats := slices.Contains(h.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
+		frontend := p.Frontend.Addr()
+		// An address that moves between hosts, as with VRRP, has a note of its own.
+		floatsAtPeer := slices.Contains(theirs.Lists, frontend) && !theirs.has(frontend)
+		floats := floatsAtPeer || slices.Contains(h.Floating, frontend)
 		if !p.OK && !floats {
 			broken = fmt.Sprintf("%s redirects no connections of %s to %s: %s", h.ID, p.Service, id, p.Why)
 		}
@@ -278,7 +306,7 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 		return // the peer may not know this host
 	}
 	if broken != "" && h.hasOtherPorts(theirs) {
-		return
+		return // the comparison of the settings names the cause
 	}
 	if broken != "" {
 		f.add("paths", id, "bad", broken)
@@ -286,14 +314,21 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 	}
 	f.add("paths", id, "note", h.describeClosedTunnel(id))
 	f.add("source filters", id, "note", filtered)
-	narrow := ""
-	if slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.Narrow }) {
-		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", h.ID, id, h.MTU[id])
-		if mtu, known := theirs.MTU[h.ID]; known && mtu < h.RouteMTU[id] {
-			narrow = fmt.Sprintf("%s has an MTU of %d, and %s of %d, so packets between them are limited to %d bytes: raise the MTU of %[1]s, or give all interfaces its MTU", id, mtu, h.ID, h.RouteMTU[id], h.MTU[id])
-		}
+	f.add("full-size packets", id, "note", h.describeNarrowPath(id, theirs))
+}
+
+// describeNarrowPath says that full-size packets do not reach a peer, or returns "".
+func (h *Host) describeNarrowPath(id string, theirs *Description) string {
+	if !slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.Narrow }) {
+		return ""
 	}
-	f.add("full-size packets", id, "note", narrow)
+	theirMTU, isKnown := theirs.MTU[h.ID]
+	if isKnown && theirMTU < h.RouteMTU[id] {
+		return fmt.Sprintf("%s has an MTU of %d, and %s of %d, so packets between them are limited to %d bytes: "+
+			"raise the MTU of %[1]s, or give all interfaces its MTU", id, theirMTU, h.ID, h.RouteMTU[id], h.MTU[id])
+	}
+	return fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: "+
+		"widen the path, or give all interfaces its MTU", h.ID, id, h.MTU[id])
 }
 
 // describeClosedTunnel says that a peer is reached in L2 mode alone, or returns "". The probes of a new peer may

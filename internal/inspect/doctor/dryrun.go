@@ -13,8 +13,10 @@ import (
 const (
 	// minJudged is how many connections a host must have had for its mean wait to count.
 	minJudged = 20
-	// clearFactor is how many times as long as at a peer, with the price, clients must wait. Equal hosts differ by less.
+	// clearFactor is the least ratio of a host's wait to a peer's wait plus its price. Equal hosts differ by less.
 	clearFactor = 1.5
+	// chanceErrors is how many standard errors two mean waits may differ by chance.
+	chanceErrors = 3
 	// minGain is the least gain that people would notice.
 	minGain = 5 * time.Millisecond
 )
@@ -31,7 +33,7 @@ func JudgeDryRuns(described map[string]Description) []Finding {
 	byService := make(map[string][]dryRunHost)
 	for _, id := range slices.Sorted(maps.Keys(described)) {
 		for service, run := range described[id].DryRuns {
-			byService[service] = append(byService[service], dryRunHost{id, run})
+			byService[service] = append(byService[service], dryRunHost{id: id, DryRun: run})
 		}
 	}
 	var f findings
@@ -80,12 +82,13 @@ func findBestRedirect(hosts []dryRunHost) (from, to dryRunHost, found bool) {
 		for _, peer := range hosts {
 			here := entry.Waits.Mean()
 			there := peer.Waits.Mean() + entry.Prices[peer.id].Seconds()
-			byChance := 3 * math.Hypot(entry.Waits.StandardError(), peer.Waits.StandardError())
+			byChance := chanceErrors * math.Hypot(entry.Waits.StandardError(), peer.Waits.StandardError())
 			gain := here - there
 			isClear := here > clearFactor*there && gain > max(byChance, minGain.Seconds())
 			if isClear && !peer.Unhealthy && gain > best {
 				best = gain
-				from, to = entry, peer
+				from = entry
+				to = peer
 			}
 		}
 	}
@@ -98,7 +101,8 @@ func describePeriod(hosts []dryRunHost) string {
 	for _, h := range hosts {
 		spans = append(spans, time.Duration(math.Round(h.Waits.Seconds))*time.Second)
 	}
-	shortest, longest := slices.Min(spans), slices.Max(spans)
+	shortest := slices.Min(spans)
+	longest := slices.Max(spans)
 	if longest-shortest > longest/10 {
 		return fmt.Sprintf("in the last %v to %v, depending on the host", shortest, longest)
 	}

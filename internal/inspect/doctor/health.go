@@ -18,7 +18,7 @@ type Health struct {
 	state     reports.State
 	isAlone   bool     // it has joined, and no other host reports
 	unhealthy []string // a sentence for each unhealthy service
-	blocked   []string // see describeBlockedPeers
+	blocked   []string // a sentence for each peer that reports, but cannot be used
 }
 
 // String returns a word for the state, and a line for each problem.
@@ -47,8 +47,8 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 			others++
 		}
 	}
-	if why := h.Refusal; others == 0 && why != "" {
-		return health, fmt.Errorf("this host cannot join the others: %s", why)
+	if others == 0 && h.Refusal != "" {
+		return health, fmt.Errorf("this host cannot join the others: %s", h.Refusal)
 	}
 	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: h.describeBlockedPeers()}
 	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
@@ -65,10 +65,10 @@ func (h *Host) describeBlockedPeers() (lines []string) {
 		lines = append(lines, fmt.Sprintf("peer %s: %s", id, h.explainSyncFailure(id)))
 	}
 	for _, m := range h.Members {
-		if m.State != reports.Up {
+		if m.State != reports.Up || m.OnTimeFor <= maxProbeDelay {
 			continue
 		}
-		if i := slices.IndexFunc(h.Paths[m.ID], func(p probe.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
+		if i := slices.IndexFunc(h.Paths[m.ID], func(p probe.PathStatus) bool { return !p.OK }); i >= 0 {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, h.Paths[m.ID][i].Why))
 		}
 	}

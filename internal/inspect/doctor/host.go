@@ -16,7 +16,7 @@ import (
 
 // examineHost checks the host of a running router.
 func examineHost(f *findings, s *status.Status) {
-	lost, unpinned := "", ""
+	var lost, unpinned string
 	if len(s.Lost) > 0 {
 		lost = fmt.Sprintf("no interface of this host has %v: restore them, or change the configuration", s.Lost)
 	}
@@ -85,9 +85,12 @@ func checkConntrackRoom(folder string) error {
 		n, _ := strconv.Atoi(strings.TrimSpace(string(text)))
 		return n
 	}
-	count, most := number("nf_conntrack_count"), number("nf_conntrack_max")
-	if count*10 > most*9 {
-		return fmt.Errorf("%d of %d entries of the connection tracking table are in use, and the kernel drops new connections when it is full: raise net.netfilter.nf_conntrack_max", count, most)
+	count := number("nf_conntrack_count")
+	limit := number("nf_conntrack_max")
+	const maxPercent = 90
+	if 100*count > maxPercent*limit {
+		return fmt.Errorf("%d of %d entries of the connection tracking table are in use, and the kernel drops new connections when it is full: "+
+			"raise net.netfilter.nf_conntrack_max", count, limit)
 	}
 	return nil
 }

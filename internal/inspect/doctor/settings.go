@@ -68,7 +68,8 @@ func (h *Host) hasOtherPorts(theirs *Description) bool {
 		differs := func(s status.CommonSetting) bool {
 			return s.Service == own.Service && s.Key == own.Key && s.Value != own.Value
 		}
-		if slices.Contains([]string{"port", "protocol", "tunnel_port"}, own.Key) && slices.ContainsFunc(theirs.Settings, differs) {
+		directsPackets := slices.Contains([]string{"port", "protocol", "tunnel_port"}, own.Key)
+		if directsPackets && slices.ContainsFunc(theirs.Settings, differs) {
 			return true
 		}
 	}
