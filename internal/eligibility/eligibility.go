@@ -60,8 +60,8 @@ type Path struct {
 	Problem string
 	// Ejected says that real clients got no SYN-ACK, according to [Handshakes]. This is a guess.
 	Ejected bool
-	// Stall says whether real clients complete their handshakes, according to [Stalls]. This is a guess, too.
-	Stall StallStage
+	// Completion says whether real clients complete their handshakes, according to [Completions]. This is a guess, too.
+	Completion PathStage
 }
 
 // A Probe is the result of probing a path.

@@ -84,11 +84,11 @@ func (p *Path) guess(peer *Host) (choice.GuessKind, Cause) {
 		return choice.Lossy, newCause(PathLossy)
 	case p.Ejected:
 		return choice.NoHandshake, newCause(NoHandshake, p.Frontend)
-	case p.Stall == PathStalled:
+	case p.Completion == PathOutlier:
 		return choice.NoCompletion, newCause(NoCompletion, p.Frontend)
 	case peer.Ejection.Reason() != None:
 		return choice.ServerFails, newCause(peer.Ejection.Reason())
-	case p.Stall == PathInDoubt:
+	case p.Completion == PathInDoubt:
 		return choice.InDoubt, Cause{}
 	}
 	return choice.NoGuess, Cause{}

@@ -34,7 +34,7 @@ func TestGuessIsHeededOnlyWhileAnotherHostCanServe(t *testing.T) {
 		"loss":       func(h *Host) { h.Lossy = true },
 		"server":     func(h *Host) { h.Ejection = EjectedTooQuick },
 		"handshake":  func(h *Host) { h.Paths = []Path{{Frontend: first, Ejected: true}}[:len(h.Paths)] },
-		"completion": func(h *Host) { h.Paths = []Path{{Frontend: first, Stall: PathStalled}}[:len(h.Paths)] },
+		"completion": func(h *Host) { h.Paths = []Path{{Frontend: first, Completion: PathOutlier}}[:len(h.Paths)] },
 	} {
 		// The letters are those of hostsWithChecks, and capitals are suspected.
 		for letters, want := range map[string]string{

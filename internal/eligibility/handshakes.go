@@ -79,11 +79,11 @@ type Change uint8
 
 // The changes.
 const (
-	Unchanged  Change = iota
-	Rerouted          // the host's replies are to come back through the tunnel
-	Ejected           // the host gets only a small share of the connections
-	Stalled           // it gets only a small share, since [Stalls] finds that clients do not complete their handshakes
-	Reinstated        // it gets all of its share again
+	Unchanged    Change = iota
+	Rerouted            // the host's replies are to come back through the tunnel
+	Ejected             // the host gets only a small share of the connections
+	FoundOutlier        // it gets only a small share, since [Completions] finds that clients do not complete their handshakes
+	Reinstated          // it gets all of its share again
 )
 
 // Update takes what has happened since the last call, and returns the new verdicts. A path whose ejection has only

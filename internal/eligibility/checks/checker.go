@@ -52,7 +52,7 @@ type checker struct {
 
 // Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
 func (c *checker) Run(ctx context.Context) {
-	var watching panics.Group
+	var checking panics.Group
 	logged := make(map[string]*stage, len(c.Services))
 	for _, s := range c.Services {
 		setDefault(&s.Interval, defaultInterval)
@@ -61,11 +61,11 @@ func (c *checker) Run(ctx context.Context) {
 		setDefault(&s.Rise, defaultRise)
 		last := cmp.Or(c.logged[s.Name], new(stage))
 		logged[s.Name] = last
-		watching.Go(ctx, func() { c.checkLoop(ctx, s, last) })
+		checking.Go(ctx, func() { c.checkLoop(ctx, s, last) })
 	}
 	c.logged = logged
 	<-ctx.Done()
-	watching.Wait()
+	checking.Wait()
 }
 
 func setDefault[T ~int | ~int64](field *T, def T) {

@@ -192,7 +192,7 @@ func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) {
 			p := &h.Paths[i]
 			key := eligibility.PathKey{Host: h.ID, Service: service, Frontend: p.Frontend}
 			p.Ejected = j.handshakes.IsEjected(key)
-			p.Stall = j.stalls.Verdict(key)
+			p.Completion = j.completions.Verdict(key)
 		}
 	}
 }

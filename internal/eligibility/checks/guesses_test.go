@@ -149,7 +149,7 @@ func withGuesses(t *rapid.T, hosts []eligibility.Host, proto dpr.Proto) []eligib
 		h.Paths = slices.Clone(h.Paths)
 		for k := range h.Paths {
 			h.Paths[k].Ejected = proto == dpr.TCP && rarely(t, "no handshake")
-			h.Paths[k].Stall = eligibility.StallStage(rapid.IntRange(0, int(eligibility.PathStalled)).Draw(t, "stall"))
+			h.Paths[k].Completion = eligibility.PathStage(rapid.IntRange(0, int(eligibility.PathOutlier)).Draw(t, "stall"))
 		}
 	}
 	return hosts

@@ -22,10 +22,10 @@ type Judge struct {
 	fixedMode dpr.ForwardingMode
 	log       *slog.Logger
 
-	mu         sync.Mutex // its holder may call the engine
-	handshakes eligibility.Handshakes
-	stalls     eligibility.Stalls
-	histories  map[string]*history // by service
+	mu          sync.Mutex // its holder may call the engine
+	handshakes  eligibility.Handshakes
+	completions eligibility.Completions
+	histories   map[string]*history // by service
 }
 
 // A history is what a Judge remembers about one service.
@@ -114,14 +114,14 @@ func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 	defer j.mu.Unlock()
 	tallies := j.engine.TakeTallies()
 	byRescues := j.handshakes.Update(tallies, now)
-	byStalls := j.stalls.Update(tallies, now)
+	byCompletions := j.completions.Update(tallies, now)
 	for key, change := range byRescues {
 		j.logPathChange(key, change)
 	}
-	for key, change := range byStalls {
+	for key, change := range byCompletions {
 		j.logPathChange(key, change)
 	}
-	return len(byRescues)+len(byStalls) > 0
+	return len(byRescues)+len(byCompletions) > 0
 }
 
 // NeedsRelay reports whether real handshakes show that a peer's replies must come back through this host.
@@ -136,7 +136,7 @@ func (j *Judge) ForgetFailures(peer string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.handshakes.ForgetFailures(peer)
-	j.stalls.ForgetFailures(peer)
+	j.completions.ForgetFailures(peer)
 }
 
 func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change) {
@@ -152,7 +152,7 @@ func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change
 			"a gateway may drop packets from an address that is not their sender's", "event", "mode-changed")
 	case eligibility.Ejected:
 		log.Warn("a peer does not reply to clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
-	case eligibility.Stalled:
+	case eligibility.FoundOutlier:
 		log.Warn("clients complete their handshakes only when they are not redirected, so only a few are: "+
 			"look for egress filters and policy routing on the hosts, and for filters on the way", "event", "path-stalled")
 	case eligibility.Reinstated:

@@ -64,7 +64,7 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 
 // One failed check moves the sessions of a UDP server. But a late answer of the kernel only shows that the router has
 // stalled.
-func TestStalledRouterDoesNotBlameItsServer(t *testing.T) {
+func TestOutlierPathedRouterDoesNotBlameItsServer(t *testing.T) {
 	for port, isListening := range map[uint32]bool{80: true, 0: false} {
 		synctest.Test(t, func(t *testing.T) {
 			s := web

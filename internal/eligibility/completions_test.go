@@ -12,11 +12,11 @@ import (
 )
 
 // Five SYNs a second go to random peers for ten minutes, and no client repeats its SYN.
-func TestStalls(t *testing.T) {
+func TestCompletions(t *testing.T) {
 	for name, c := range map[string]struct {
 		peers, broken int
 		forged        float64
-		attracts      bool // the first peer gets all SYNs until it is stalled
+		attracts      bool // the first peer gets all SYNs until it is an outlier
 	}{
 		"all is well":                 {peers: 2},
 		"all paths are broken":        {peers: 2, broken: 2},
@@ -29,21 +29,21 @@ func TestStalls(t *testing.T) {
 		"half of them are forged":     {peers: 2, forged: .5},
 	} {
 		t.Run(name, func(t *testing.T) {
-			var s Stalls
+			var s Completions
 			rng, now, failed, diverts := rand.New(rand.NewPCG(1, 2)), time.Unix(0, 0), 0, false
 			pathTo := func(peer int) PathKey { return PathKey{Host: fmt.Sprint(peer), Frontend: testPath.Frontend} }
 			for range 3000 {
 				peer, completes := rng.IntN(c.peers), int(rng.Float64()+1-c.forged)
-				if c.attracts && s.Verdict(pathTo(0)) != PathStalled {
+				if c.attracts && s.Verdict(pathTo(0)) != PathOutlier {
 					peer = 0
 				}
-				stalled := s.Verdict(pathTo(peer)) == PathStalled
+				isOutlier := s.Verdict(pathTo(peer)) == PathOutlier
 				doubted := s.Verdict(pathTo(peer)) != PathTrusted
 				diverts = diverts != doubted
 				var tally evidence.Tally
 				switch {
-				case stalled:
-					require.Less(t, peer, c.broken, "a path that works is stalled")
+				case isOutlier:
+					require.Less(t, peer, c.broken, "a path that works is an outlier")
 				case doubted && diverts:
 					tally = evidence.Tally{Diverted: 1, Served: completes}
 				case peer < c.broken:
@@ -59,14 +59,14 @@ func TestStalls(t *testing.T) {
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1, Settled: passes}}, now)
 			}
 			for _, passes := range []int{1, 0, 1, 0, 0, 1, 1} {
-				stalled := s.Verdict(pathTo(0)) == PathStalled
-				require.Equal(t, c.broken > 0, stalled, "while only single trials pass")
+				isOutlier := s.Verdict(pathTo(0)) == PathOutlier
+				require.Equal(t, c.broken > 0, isOutlier, "while only single trials pass")
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1}}, now)
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Settled: passes}}, now)
 			}
 			for peer := range c.peers {
-				stalled := s.Verdict(pathTo(peer)) == PathStalled
-				require.False(t, stalled, "after two trials in a row have passed")
+				isOutlier := s.Verdict(pathTo(peer)) == PathOutlier
+				require.False(t, isOutlier, "after two trials in a row have passed")
 			}
 		})
 	}
@@ -76,9 +76,9 @@ func TestStalls(t *testing.T) {
 func TestNoiseCountsAtOnce(t *testing.T) {
 	other := testPath
 	other.Host = "c"
-	for forged, want := range map[int]StallStage{0: PathStalled, 2: PathInDoubt} {
+	for forged, want := range map[int]PathStage{0: PathOutlier, 2: PathInDoubt} {
 		for range 100 {
-			var s Stalls
+			var s Completions
 			now := time.Unix(0, 0)
 			s.Update(map[PathKey]evidence.Tally{testPath: {Sent: minUnsettled}}, now)
 			now = now.Add(minFailureSpan)

@@ -9,7 +9,7 @@ import (
 
 // Success is the only evidence of health. If few handshakes on a path are completed, the path is in doubt, and the
 // engine diverts some of its SYNs to this host. If the diverted handshakes are completed and the others still are not,
-// the path is stalled, whatever the cause. Forged SYNs fail in both groups, and so prove nothing.
+// the path is an outlier, whatever the cause. Forged SYNs fail in both groups, and so prove nothing.
 //
 // All paths of a frontend are also judged together, under a key without a host. So a fault of this host costs no more
 // clients in a large cluster than in a small one.
@@ -17,32 +17,32 @@ import (
 const (
 	// A path is in doubt after minUnsettled SYNs, and minFailureSpan.
 	minUnsettled = 3
-	// A path works if it settles one handshake for every stallRatio that it should.
-	stallRatio = 4
+	// A path works if it settles one handshake for every outlierRatio that it should.
+	outlierRatio = 4
 	// A comparison lasts until clients have repeated their SYNs, since the relay may help them.
 	minComparison = 1250 * time.Millisecond
 	// At least minTrials must pass in a row to end a verdict. A few clients, such as neighbours, may get through a broken path.
 	minTrials = 2
-	// stallTime is how long a verdict lasts without such trials. A quiet frontend may have no trial for days.
-	stallTime = time.Hour
+	// outlierTime is how long a verdict lasts without such trials. A quiet frontend may have no trial for days.
+	outlierTime = time.Hour
 	// Among forged SYNs, a few real ones may all be diverted by chance. So for noiseTime after a diverted handshake
 	// has failed, a verdict needs minNoisyFailures instead of minFailures.
 	noiseTime        = time.Minute
 	minNoisyFailures = 16
 )
 
-// A StallStage says how far the comparison of a path has come.
-type StallStage uint8
+// A PathStage says how far the comparison of a path has come.
+type PathStage uint8
 
 // The stages, from good to bad.
 const (
-	PathTrusted StallStage = iota
-	PathInDoubt            // its last handshakes were not completed
-	PathStalled            // those that this host has served instead were
+	PathTrusted PathStage = iota
+	PathInDoubt           // its last handshakes were not completed
+	PathOutlier           // those that this host has served instead were
 )
 
-// Stalls finds the paths on which clients do not complete their handshakes. The zero value knows of none.
-type Stalls struct {
+// Completions finds the paths on which clients do not complete their handshakes. The zero value knows of none.
+type Completions struct {
 	paths      map[PathKey]*comparison
 	noisyUntil map[PathKey]time.Time // by frontend
 }
@@ -50,7 +50,7 @@ type Stalls struct {
 // A comparison is the state of a path whose last handshakes are unsettled.
 type comparison struct {
 	evidence.Tally
-	stage StallStage
+	stage PathStage
 	since time.Time // when the stage began
 	// firstHost is the first peer whose path has added to the tally, and hasOtherHosts says that another's has, too.
 	// Both matter only for a whole frontend.
@@ -65,31 +65,31 @@ func isWholeFrontend(key PathKey) bool { return key.Host == "" }
 
 // Update takes what has happened since the last call, and returns the new verdicts. A path that has only come into
 // doubt or out of it is listed as Unchanged. Call Update several times a second.
-func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
-	if s.paths == nil {
-		s.paths = make(map[PathKey]*comparison)
-		s.noisyUntil = make(map[PathKey]time.Time)
+func (cs *Completions) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
+	if cs.paths == nil {
+		cs.paths = make(map[PathKey]*comparison)
+		cs.noisyUntil = make(map[PathKey]time.Time)
 	}
 	for path, t := range tallies {
-		s.add(path, path.Host, t, now)
-		s.add(wholeFrontend(path), path.Host, t, now)
+		cs.add(path, path.Host, t, now)
+		cs.add(wholeFrontend(path), path.Host, t, now)
 	}
 	// Trials on any path end the verdict on a frontend, so no verdict on one of its paths may outlast that.
-	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool {
-		return !isWholeFrontend(key) && s.stageOf(wholeFrontend(key)) == PathStalled
+	maps.DeleteFunc(cs.paths, func(key PathKey, _ *comparison) bool {
+		return !isWholeFrontend(key) && cs.stageOf(wholeFrontend(key)) == PathOutlier
 	})
-	s.markNoise(now)
+	cs.markNoise(now)
 	changes := make(map[PathKey]Change)
-	for key, c := range s.paths {
+	for key, c := range cs.paths {
 		was := c.stage
-		s.evaluate(key, c, now)
-		is := s.stageOf(key)
+		cs.evaluate(key, c, now)
+		is := cs.stageOf(key)
 		switch {
 		case is == was:
 			// There is nothing to list.
-		case is == PathStalled:
-			changes[key] = Stalled
-		case was == PathStalled:
+		case is == PathOutlier:
+			changes[key] = FoundOutlier
+		case was == PathOutlier:
 			changes[key] = Reinstated
 		default:
 			changes[key] = Unchanged
@@ -99,11 +99,11 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 }
 
 // add adds the tally of a path to a host to the comparison under a key.
-func (s *Stalls) add(key PathKey, host string, t evidence.Tally, now time.Time) {
-	c := s.paths[key]
+func (cs *Completions) add(key PathKey, host string, t evidence.Tally, now time.Time) {
+	c := cs.paths[key]
 	if c == nil {
 		c = &comparison{since: now, firstHost: host}
-		s.paths[key] = c
+		cs.paths[key] = c
 	}
 	c.Tally = c.Plus(t)
 	if host != c.firstHost {
@@ -113,24 +113,24 @@ func (s *Stalls) add(key PathKey, host string, t evidence.Tally, now time.Time) 
 
 // markNoise notes the frontends at which diverted handshakes fail. Noise on one path changes the verdicts on the others,
 // so it must be known before any of them is evaluated.
-func (s *Stalls) markNoise(now time.Time) {
-	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
-	for key, c := range s.paths {
+func (cs *Completions) markNoise(now time.Time) {
+	maps.DeleteFunc(cs.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
+	for key, c := range cs.paths {
 		hasFailedHere := c.Diverted > c.Served+1 // one diverted handshake may still be under way
 		if hasFailedHere {
-			s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
+			cs.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
 		}
 	}
 }
 
 // evaluate takes a comparison to its next stage, or ends it. A path without a comparison is trusted.
-func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
+func (cs *Completions) evaluate(key PathKey, c *comparison, now time.Time) {
 	age := now.Sub(c.since)
 	switch c.stage {
 	case PathTrusted:
 		switch {
 		case c.settles(c.Sent), age > failureTTL:
-			delete(s.paths, key)
+			delete(cs.paths, key)
 		case c.Sent >= minUnsettled && age >= minFailureSpan:
 			c.enter(PathInDoubt, now)
 		}
@@ -138,23 +138,23 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	case PathInDoubt:
 		realClients := max(c.Served, 1) // each client that was served here stands for at least one on the path
 		hadItsChance := c.Sent >= minUnsettled && age >= minComparison
-		losesRealClients := hadItsChance && s.provesRealClients(key, c)
+		losesRealClients := hadItsChance && cs.provesRealClients(key, c)
 		repeatsOnePath := isWholeFrontend(key) && !c.hasOtherHosts
 		switch {
 		case c.settles(realClients), age > failureTTL:
-			delete(s.paths, key)
+			delete(cs.paths, key)
 		case losesRealClients && repeatsOnePath: // that path gets its own verdict, and the others are not to blame
-			delete(s.paths, key)
+			delete(cs.paths, key)
 		case losesRealClients:
-			c.enter(PathStalled, now)
+			c.enter(PathOutlier, now)
 		}
 
-	case PathStalled: // the tally counts only trials now
+	case PathOutlier: // the tally counts only trials now
 		unsettled := c.Sent - c.Settled
 		switch {
 		case c.Settled-unsettled >= minTrials:
-			delete(s.paths, key)
-		case age > stallTime:
+			delete(cs.paths, key)
+		case age > outlierTime:
 			c.enter(PathInDoubt, now)
 		case unsettled > 1: // a trial has failed, so the count begins again with the last one, which may be under way
 			c.Tally = evidence.Tally{Sent: 1}
@@ -163,38 +163,38 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 }
 
 // enter begins a stage with an empty tally.
-func (c *comparison) enter(stage StallStage, now time.Time) {
+func (c *comparison) enter(stage PathStage, now time.Time) {
 	c.Tally = evidence.Tally{}
 	c.since = now
 	c.stage = stage
 }
 
 // settles reports whether the path works, given how many handshakes it should have settled.
-func (c *comparison) settles(expected int) bool { return c.Settled*stallRatio >= expected }
+func (c *comparison) settles(expected int) bool { return c.Settled*outlierRatio >= expected }
 
 // provesRealClients reports whether enough diverted handshakes were completed to rule out that the others are forged.
-func (s *Stalls) provesRealClients(key PathKey, c *comparison) bool {
+func (cs *Completions) provesRealClients(key PathKey, c *comparison) bool {
 	if c.Served >= minNoisyFailures {
 		return true
 	}
-	_, isNoisy := s.noisyUntil[wholeFrontend(key)]
+	_, isNoisy := cs.noisyUntil[wholeFrontend(key)]
 	nearlyAllWereServed := 8*c.Served >= 7*c.Diverted
 	return !isNoisy && nearlyAllWereServed && c.Served >= minFailures
 }
 
-func (s *Stalls) stageOf(key PathKey) StallStage {
-	if c := s.paths[key]; c != nil {
+func (cs *Completions) stageOf(key PathKey) PathStage {
+	if c := cs.paths[key]; c != nil {
 		return c.stage
 	}
 	return PathTrusted
 }
 
 // Verdict returns the stage of a path, or that of its whole frontend if that is worse.
-func (s *Stalls) Verdict(key PathKey) StallStage {
-	return max(s.stageOf(key), s.stageOf(wholeFrontend(key)))
+func (cs *Completions) Verdict(key PathKey) PathStage {
+	return max(cs.stageOf(key), cs.stageOf(wholeFrontend(key)))
 }
 
 // ForgetFailures clears the paths to a host whose router has restarted, and the verdicts that they were part of.
-func (s *Stalls) ForgetFailures(host string) {
-	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host == host || isWholeFrontend(key) })
+func (cs *Completions) ForgetFailures(host string) {
+	maps.DeleteFunc(cs.paths, func(key PathKey, _ *comparison) bool { return key.Host == host || isWholeFrontend(key) })
 }
