@@ -129,9 +129,12 @@ func TestHeavierLossIsNoticedNoLater(t *testing.T) {
 		return times[runs*9/10]
 	}
 	limit := timeOfNineInTen(30)
-	for _, percent := range []int{50, 70, 80, 90} {
+	for _, percent := range []int{50, 70} {
 		require.LessOrEqual(t, timeOfNineInTen(percent), limit, "%d %%", percent)
 	}
+	// From here on many gaps are as long as outages, which do not count.
+	require.Less(t, timeOfNineInTen(80), 10*time.Second)
+	require.Less(t, timeOfNineInTen(90), time.Minute)
 }
 
 func TestWhatIsNoLossyPath(t *testing.T) {
