@@ -151,7 +151,7 @@ const resizeTimeout = 200 * time.Millisecond
 func (d *Device) Delete(t Tuple) { d.changeFlow(t, deleteFlow, 0) }
 
 // Renew gives a UDP flow a lease for the timeout of its state. A lease only tells the next router when the flow expires.
-// Delete of the client's tuple ends it. Renew makes one system call, and does not wait.
+// Add of the client's tuple begins the lease, and Delete ends it. Renew makes one system call, and does not wait.
 func (d *Device) Renew(outer dpr.FlowKey, state flowstate.State) {
 	operation := byte(renewNew)
 	if state == flowstate.UDPFlow {

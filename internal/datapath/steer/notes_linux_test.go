@@ -54,6 +54,20 @@ func TestLookupsDoNotCrowdOutAnsweredSessions(t *testing.T) {
 	})
 }
 
+// A burst makes the set of leases grow, which Renew would not wait for.
+func TestAddedFlowsHaveLeases(t *testing.T) {
+	t.Parallel()
+	const flows = 10000
+	r := newTestbed(t, Config{})
+	r.resizeTimeout = time.Minute // however busy this machine is
+	for port := range uint16(flows) {
+		require.True(t, r.Add(Tuple{dpr.UDP, at(v4.client, port), at(v4.own, 53)}, 1))
+	}
+	leases, err := r.Leases()
+	require.NoError(t, err)
+	require.Equal(t, flows, len(leases))
+}
+
 func TestLeases(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
