@@ -667,7 +667,14 @@ func TestSavedRulesetLoads(t *testing.T) {
 	r.Heartbeat()
 	session := dpr.FlowKey{Client: at(v4.client, 2), Frontend: at(v4.own, 53)}
 	r.Renew(session, flowstate.UDPNew)
-	r.Renew(session, flowstate.UDPFlow)
+	for _, udpTimeout := range []time.Duration{time.Minute, time.Hour} { // a reload raises it
+		state.UDPTimeouts.Flow = udpTimeout
+		require.NoError(t, r.Apply(state))
+		r.Renew(session, flowstate.UDPFlow)
+		r.Renew(dpr.FlowKey{Client: at(v4.client, 3), Frontend: session.Frontend}, flowstate.UDPFlow)
+		r.repeat(t, r.server, session.Frontend, at(v4.client, 4), 1)
+		r.repeat(t, r.server, session.Frontend, at(v4.client, 5), flowstate.SessionDatagrams)
+	}
 	saved := nft(r.server, "", "list", "ruleset")
 	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . tcp . 1 . 80")
 	require.Contains(t, saved, "10.1.0.1 . 10.1.0.10 . udp . 2 . 53")
