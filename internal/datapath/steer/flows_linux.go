@@ -161,13 +161,16 @@ func (d *Device) Renew(outer dpr.FlowKey, state flowstate.State) {
 }
 
 // Leases returns what is left of the leases, of this process or an earlier one. It may be called before Apply.
-func (d *Device) Leases() (TimesLeft, error) {
-	leases := TimesLeft{}
+func (d *Device) Leases() (TimesLeft, error) { return d.listAllTimesLeft(setLeases) }
+
+// listAllTimesLeft returns the elements of a set, including those that a single dump would skip.
+func (d *Device) listAllTimesLeft(set string) (TimesLeft, error) {
+	flows := TimesLeft{}
 	err := repeatDump(func() (int, error) {
-		err := d.listTimesLeft(leases, setLeases)
-		return len(leases), err
+		err := d.listTimesLeft(flows, set)
+		return len(flows), err
 	})
-	return leases, err
+	return flows, err
 }
 
 // All returns what was added, by this process or an earlier one. It may be called before Apply. Tables
@@ -185,9 +188,9 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 // router was running. Nothing else in the kernel tells such a flow from a new one. It may be called before Apply.
 func (d *Device) Answered() (shortFlows, sessions TimesLeft, err error) {
 	shortFlows = TimesLeft{}
-	sessions = TimesLeft{}
-	err = errors.Join(d.listTimesLeft(shortFlows, listServed.shortFlows()), d.listTimesLeft(sessions, listServed.sessions()))
-	return shortFlows, sessions, err
+	shortErr := d.listTimesLeft(shortFlows, listServed.shortFlows()) // only once, since there are always new ones
+	sessions, err = d.listAllTimesLeft(listServed.sessions())
+	return shortFlows, sessions, errors.Join(shortErr, err)
 }
 
 // listTimesLeft adds the elements of a set to flows.

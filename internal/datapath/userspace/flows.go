@@ -52,14 +52,16 @@ func NewFlows(kernel TupleSet, fastPath, slowPath Sockets) *Flows {
 
 // Load reads the flows of an earlier router, which must have stopped.
 func (d *Flows) Load() error {
-	if err := d.journal.load(time.Now()); err != nil {
+	shortFlows, sessions, err := d.journal.kernel.Answered()
+	if err != nil {
 		return err
 	}
-	shortFlows, sessions, err := d.journal.kernel.Answered()
-	d.journal.markAnswered(shortFlows, sessions)
+	if err := d.journal.load(shortFlows, sessions, time.Now()); err != nil {
+		return err
+	}
 	d.hasInherited = len(shortFlows)+len(sessions) > 0 || d.journal.countPending() > 0
 	d.wasAway.Store(true)
-	return err
+	return nil
 }
 
 // NewEngine implements datapath.Datapath. If the loaded flows do not fit, the engine gets a larger table, with some

@@ -90,7 +90,7 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 		}))
 	}
 	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}})
-	require.NoError(t, next.load(time.Now()))
+	require.NoError(t, next.load(nil, nil, time.Now()))
 	inherited := next.pendingAt([]netip.Addr{frontend.Addr()})
 	require.Len(t, inherited, 1)
 	require.EqualValues(t, open, inherited[0].Client.Port())
@@ -111,7 +111,7 @@ func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
 		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 		require.True(t, newJournal(kernel, nil, nil).Claim(f))
 		next := newJournal(kernel, nil, nil)
-		require.NoError(t, next.load(time.Now().Add(-age)))
+		require.NoError(t, next.load(nil, nil, time.Now().Add(-age)))
 		require.Equal(t, passes, filteredDevice{flows: &Flows{journal: next}}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
 		require.Equal(t, passes, len(kernel.has) == 0, age)
 	}
@@ -123,7 +123,7 @@ func TestWatchIsNotInherited(t *testing.T) {
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	require.True(t, newJournal(kernel, nil, nil).Claim(dpr.FlowRecord{Proto: dpr.TCP, FlowKey: tuple, Inner: tuple}))
 	next := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{40000: true}})
-	require.NoError(t, next.load(time.Now()))
+	require.NoError(t, next.load(nil, nil, time.Now()))
 	require.Empty(t, kernel.has)
 	require.Zero(t, next.countPending())
 }
