@@ -40,6 +40,7 @@ type Flows struct {
 	journal *journal
 
 	hasInherited bool // Load has found flows
+	ownSessions  int  // how many of those are UDP sessions that are neither redirected nor translated
 	// wasAway says that the kernel may have served new UDP flows by itself, since the engine last adopted them.
 	wasAway atomic.Bool
 }
@@ -59,6 +60,7 @@ func (d *Flows) Load() error {
 	if err := d.journal.load(shortFlows, sessions, time.Now()); err != nil {
 		return err
 	}
+	d.ownSessions = len(d.recordsOf(sessions))
 	d.hasInherited = len(shortFlows)+len(sessions) > 0 || d.journal.countPending() > 0
 	d.wasAway.Store(true)
 	return nil
@@ -67,8 +69,10 @@ func (d *Flows) Load() error {
 // NewEngine implements datapath.Datapath. If the loaded flows do not fit, the engine gets a larger table, with some
 // room for new flows.
 func (d *Flows) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
-	if loaded := d.journal.countPending(); loaded > cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows) {
-		cfg.MaxFlows = loaded + loaded/4
+	loaded := d.journal.countPending() + d.ownSessions
+	needed := max(loaded, 2*d.ownSessions) // UDP's share is half of the table
+	if needed > cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows) {
+		cfg.MaxFlows = needed + needed/4
 	}
 	return d.EngineOnly.NewEngine(cfg)
 }
@@ -114,9 +118,12 @@ func (d *Flows) adoptAnswered() {
 	}
 	d.wasAway.Store(false)
 	shortFlows, sessions, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
-	flows := slices.Concat(d.recordsOf(sessions), d.recordsOf(shortFlows))
-	// The kernel may list more flows than fit into UDP's share of the table.
-	room := d.Engine.Control().Usage()[flowcount.UDPFlows].Limit
+	flows := d.recordsOf(sessions)
+	// The kernel may list more flows than fit. Sessions may take all of UDP's share, and short flows only free room.
+	usage := d.Engine.Control().Usage()
+	free := usage[flowcount.Flows].Limit - usage[flowcount.Flows].Used - d.journal.countPending()
+	room := min(usage[flowcount.UDPFlows].Limit, max(len(flows), free))
+	flows = append(flows, d.recordsOf(shortFlows)...)
 	flows = flows[:min(len(flows), room)]
 	slices.SortFunc(flows, longestIdleFirst)
 	now := time.Now()

@@ -50,7 +50,11 @@ func TestInheritingOneFlowMoreThanFits(t *testing.T) {
 	for i := range uint16(maxFlows / 2) {
 		kernel.sessions[flow(1+i)] = time.Minute
 	}
-	require.ElementsMatch(t, slices.Collect(maps.Keys(kernel.sessions)), inherit(kernel), "flows that need no router get only UDP's share")
+	require.ElementsMatch(t, slices.Collect(maps.Keys(kernel.sessions)), inherit(kernel), "short flows do not exceed UDP's share")
+	for i := uint16(maxFlows / 2); i < 4*maxFlows; i++ {
+		kernel.sessions[flow(1+i)] = time.Minute
+		require.Subset(t, inherit(kernel), slices.Collect(maps.Keys(kernel.sessions)), "no session is lost")
+	}
 
 	kernel = &answeringTuples{countingTuples: kernel.countingTuples, leases: steer.TimesLeft{}}
 	earlier := newJournal(kernel, nil, nil)
