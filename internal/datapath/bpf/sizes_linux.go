@@ -94,7 +94,7 @@ func (s *settings) resize(spec *ebpf.CollectionSpec) {
 		datapathMapNatByOuter:     s.maxFlows,
 		datapathMapNatEvictSafe:   queue,
 		datapathMapNatEvictRisky:  queue,
-		datapathMapArrivals:       lruSize(s.maxFlows / 8),
+		datapathMapArrivals:       lruSize(max(s.maxFlows/8, tunQueue)), // each packet in the queue may need its entry
 		datapathMapFirstFragments: lruSize(s.maxFlows / 32),
 	} {
 		spec.Maps[name].MaxEntries = uint32(size)
@@ -102,6 +102,10 @@ func (s *settings) resize(spec *ebpf.CollectionSpec) {
 }
 
 // lruSize limits the size of an LRU map. Each processor sets up to 128 free entries aside, which must be a small part.
+//
+// These maps are caches, and are always full. Without its arrival, a packet takes its service's interface, and a held
+// connection that is gone is reset only when its client sends again. An entry for a first fragment is needed only until
+// the rest of the datagram has come.
 func lruSize(wanted int) int {
 	const least, most = 1 << 12, 1 << 15
 	return min(max(wanted, least, 4*128*runtime.NumCPU()), most)

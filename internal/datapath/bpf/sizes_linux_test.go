@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
@@ -85,6 +86,31 @@ func TestUDPFlowsOnePastTheirShare(t *testing.T) {
 	stats, err := r.start().Stats()
 	require.NoError(t, err)
 	require.Equal(t, flowcount.Usage{Used: share, Limit: share}, stats.Tables[flowcount.OffloadedUDP], "a smaller table would lose one")
+}
+
+func TestInheritedSizeIsNotCrowded(t *testing.T) {
+	const sessions = 8
+	r := newFullSizeRig(t)
+	peer := testPeer(l2Peer)
+	r.config.MaxFlows = 2 * sessions
+	r.start(peer)
+	for i := range uint16(sessions) {
+		f := r.flow(1+i, l2Peer)
+		f.Proto = dpr.UDP
+		f.State = flowstate.UDPFlow
+		f.Idle = 5 * time.Second // A crowded table would give it the timeout of a new flow.
+		require.True(t, r.installs(f))
+	}
+	r.config.MaxFlows = sessions
+	r.start(peer)
+	engine, err := r.NewEngine(dpr.Config{Services: r.config.Services, MaxFlows: sessions, Timeouts: dpr.Timeouts{UDPNew: time.Second}})
+	require.NoError(t, err)
+	defer engine.Close()
+	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{peer}))
+	for i := range time.Duration(5) {
+		engine.Tick(time.Now().Add(i * time.Minute))
+	}
+	require.Equal(t, sessions, r.progs.flows.size())
 }
 
 func TestLRUMapsOnePastTheirLimit(t *testing.T) {
