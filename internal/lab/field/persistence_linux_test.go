@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
@@ -19,9 +20,10 @@ import (
 var persistenceSituations = []situation{
 	{
 		// A client's second connection needs the host of its first, as with Socket.IO.
-		name: "second-connection", noNAT: true,
+		name: "second-connection", warns: []string{"table-filling"}, noNAT: true,
 		arrange: func(s *site) {
 			s.addClients()
+			s.configureAll("max_flows", "2048") // and twice as many templates
 			const rest = `persistence: 5m, addrs: [198.51.100.@, "2001:db8:1::@"]}`
 			s.configureAll("services", "[{name: web, port: [80, 443], "+rest+", {name: game, protocol: udp, port: [80, 443], "+rest+"]")
 			for _, h := range s.hosts {
@@ -133,7 +135,9 @@ func dialTwice(s *site) {
 	s.stopRouters(unix.SIGTERM)
 	s.startRouters()
 	awaitSame("after all routers have restarted", kinds, "")
-	require.NoError(s.t, s.flood(6000, func(i int) []byte { return forgePacket(header.ProtoTCP, forgeSource(i), h1) }))
+	// SYNs would fill the table of flows first, while UDP leaves half of that free.
+	require.NoError(s.t, s.flood(6000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), h1) }))
+	s.awaitLog(fmt.Sprintf("the table %s has", flowcount.BoundClients))
 	awaitSame("after more forged clients than there is room for", kinds[:2], "")
 	s.failHost(h1)
 	awaitSame("after a takeover", kinds[:1], "h1")
