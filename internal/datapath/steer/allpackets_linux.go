@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -48,9 +47,9 @@ var pause = slices.Concat(stale, alive, jump("pause"))
 // writeAllPackets adds the sets and chains that only these rules need. It must precede the other rules of the chains
 // that it adds to.
 func (r *ruleset) writeAllPackets(t *table) {
-	t.addSet(setAttached, nftables.TypeEtherType, dynamicSet, sizeAttr(64))
+	t.addSet(setAttached, nftables.TypeEtherType, dynamicSet, sizeAttr(signalSetSize))
 	for _, list := range []flowList{listArrived, listDelivered, listBypassed} {
-		t.addFlowList(list, t.tuple(false), min(maxNoted, r.maxFlows), r.UDPTimeouts)
+		t.addFlowList(list, t.tuple(), min(maxNoted, r.maxFlows), r.UDPTimeouts)
 	}
 	for _, chain := range []string{"pause", "own_udp", "engines_udp"} {
 		t.addChain(chain)
@@ -60,7 +59,7 @@ func (r *ruleset) writeAllPackets(t *table) {
 	t.addRule("pause", t.copyToEngine())
 	t.addRule("pause", in(heartbeatKey, setAttached), drop)
 	t.addRule("pause", setMark(0))
-	toTUN := interfaceIs(expr.MetaKeyOIFNAME, r.tun)
+	toTUN := leavesBy(r.tun)
 	t.addRule("copies", stale, toTUN, heartbeatKey, keepInSet(setAttached, attachedTimeout))
 	t.addRuleFor("copies", t.src, addrsOf(r.Services, dpr.TCP), drop) // the engine would pass on the kernel's reset
 }
@@ -69,7 +68,7 @@ func (r *ruleset) writeAllPackets(t *table) {
 func (r *ruleset) writeAllOwn(t *table) {
 	t.addRule("own_fragments", t.laterFragment(), tryCapture)
 	for _, s := range r.Services {
-		isForService := slices.Concat(protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd))
+		isForService := slices.Concat(protocol(byte(s.Proto)), toPortOf(s))
 		if s.Proto == dpr.TCP {
 			t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo("own_tcp"))
 			continue
@@ -79,12 +78,11 @@ func (r *ruleset) writeAllOwn(t *table) {
 	}
 	t.addRule("own_fragments", tryCapture)
 
-	flow := t.tuple(false)
-	opens := is(tcpFlags(header.SYN|header.ACK|header.RST), header.SYN)
-	t.addRule("own_tcp", opens, stale, flow, keepInSet(setBypassed, bypassTime))
-	t.addRule("own_tcp", opens, fresh, flow, updateSet(dynsetDelete, setBypassed))
+	flow := t.tuple()
+	t.addRule("own_tcp", isSYN, stale, flow, keepInSet(setBypassed, bypassTime))
+	t.addRule("own_tcp", isSYN, fresh, flow, updateSet(dynsetDelete, setBypassed))
 	t.addRule("own_tcp", in(flow, setBypassed), accept)
-	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), pause) // the engine will know whose it is
+	t.addRule("own_tcp", hasAnyFlag(header.RST), pause) // the engine will know whose it is
 	t.addRule("own_tcp", tryCapture)
 
 	t.addRule("own_udp", listBypassed.lacks(flow), goTo("engines_udp"))
@@ -100,14 +98,12 @@ func (r *ruleset) writeAllOwn(t *table) {
 
 // writeAllEgress adds the rules for the packets of this host's servers.
 func (r *ruleset) writeAllEgress(t *table) {
-	// The reset for a SYN has the flag ACK, and so has that of a server which aborts its connection.
-	knowsNoConnection := is(tcpFlags(header.RST|header.ACK), header.RST)
-	flow := t.tuple(true)
+	flow := t.reverseTuple()
 	neverArrived := slices.Concat(listArrived.lacks(flow), listBypassed.lacks(flow))
 
 	t.addErrorRules("postrouting", "own_errors")
 	for _, s := range r.Services {
-		isFromService := slices.Concat(protocol(byte(s.Proto)), ports(0, s.Port, s.PortEnd))
+		isFromService := slices.Concat(protocol(byte(s.Proto)), fromPortOf(s))
 		t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, fresh, setMark(markSteal), accept)
 		if s.Proto == dpr.TCP {
 			t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, knowsNoConnection, pause)
@@ -118,6 +114,6 @@ func (r *ruleset) writeAllEgress(t *table) {
 				t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, alive, isTranslated, setMark(markSteal))
 			}
 		}
-		t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markSteal))
+		t.addRuleFor("own_errors", t.src, s.Addrs, t.quotesPortOf(s), fresh, setMark(markSteal))
 	}
 }

@@ -26,16 +26,24 @@ type canary struct {
 	on     nic
 }
 
-// makeCanaries returns one for each service, family and ingress interface.
-func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
+// makeCanaries returns a canary for each service, family and ingress interface.
+func (known *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
+	type path struct {
+		ifindex int
+		isIPv6  bool
+	}
 	for _, s := range services {
-		covered := map[[2]int]bool{}
+		covered := map[path]bool{}
 		for _, a := range s.Addrs {
-			on := p.addrs[a].ingress
-			if kind := [2]int{on.index, a.BitLen()}; on.index != 0 && !covered[kind] {
-				covered[kind] = true
-				list = append(list, canary{makeCanaryPacket(s.Proto, uint16(firstCanaryPort+len(list)), netip.AddrPortFrom(a, s.Port)), on})
+			on := known.addrs[a].ingress
+			p := path{ifindex: on.index, isIPv6: a.Is6()}
+			if on.index == 0 || covered[p] {
+				continue
 			}
+			covered[p] = true
+			port := uint16(firstCanaryPort + len(list))
+			packet := makeCanaryPacket(s.Proto, port, netip.AddrPortFrom(a, s.Port))
+			list = append(list, canary{packet: packet, on: on})
 		}
 	}
 	return list
@@ -43,10 +51,16 @@ func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 
 // makeCanaryPacket returns the first packet of a flow from the family's canarySource.
 func makeCanaryPacket(proto dpr.Proto, port uint16, to netip.AddrPort) dpr.Packet {
-	const length, hops = header.TCPLen, 64
-	f := families[to.Addr().BitLen()/128]
+	const length = header.TCPLen
+	const hops = 64
+	f := ipv4
+	if to.Addr().Is6() {
+		f = ipv6
+	}
 	b := make([]byte, f.headerLen+length)
-	src, dst, l4 := f.canarySource.As16(), to.Addr().As16(), b[f.headerLen:]
+	src := f.canarySource.As16()
+	dst := to.Addr().As16()
+	l4 := b[f.headerLen:]
 	if to.Addr().Is4() {
 		header.PutIPv4(b, &header.IPv4Fields{TotalLen: len(b), TTL: hops, Protocol: uint8(proto), Src: src, Dst: dst})
 	} else {
@@ -65,17 +79,17 @@ func makeCanaryPacket(proto dpr.Proto, port uint16, to netip.AddrPort) dpr.Packe
 func (d *Device) checkDelivery() error {
 	d.socketsMu.RLock()
 	defer d.socketsMu.RUnlock()
-	p := d.addrs.Load()
-	if p == nil || !p.complete || d.packet < 0 { // without the filters, they would leave the host
+	known := d.addrs.Load()
+	if known == nil || !known.complete || d.packetFD < 0 { // without the filters, they would leave the host
 		return nil
 	}
 	arrived := map[int]bool{}
 	b := batches.Get().(*batch)
 	defer batches.Put(b)
-	for i := range p.canaries {
-		c := &p.canaries[i]
+	for i := range known.canaries {
+		c := &known.canaries[i]
 		b.add(&c.packet, c.on)
-		_, err := b.Send(d.packet, 0)
+		_, err := b.Send(d.packetFD, 0)
 		b.Reset()
 		if errors.Is(err, unix.ENETDOWN) {
 			arrived[firstCanaryPort+i] = true // no client comes by that interface, and the others still work
@@ -87,11 +101,12 @@ func (d *Device) checkDelivery() error {
 		if !d.familyInUse[i].Load() {
 			continue
 		}
-		if err := f.listElements(d.canaryConn, setCanaries, func(port, _ []byte) { arrived[int(big.Uint16(port))] = true }); err != nil {
+		err := f.listElements(d.canaryConn, setCanaries, func(port, _ []byte) { arrived[int(big.Uint16(port))] = true })
+		if err != nil {
 			return wrapNftError(err)
 		}
 	}
-	for i, c := range p.canaries {
+	for i, c := range known.canaries {
 		if !arrived[firstCanaryPort+i] {
 			return fmt.Errorf("%s has no carrier, or a filter there drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))

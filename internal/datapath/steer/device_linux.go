@@ -30,7 +30,7 @@ type addrRole uint8
 
 const (
 	roleOwn addrRole = 1 << iota
-	roleForeign
+	rolePeer
 )
 
 type addrInfo struct {
@@ -45,10 +45,10 @@ type addrTable struct {
 	complete bool // the captured interfaces that exist have their filters
 }
 
-func (p *addrTable) lookUp(a netip.Addr) addrInfo {
-	found := p.addrs[a]
+func (known *addrTable) lookUp(a netip.Addr) addrInfo {
+	found := known.addrs[a]
 	if found.role == 0 && a.Is6() {
-		return p.addrs[subnet.Of(a)]
+		return known.addrs[subnet.Of(a)]
 	}
 	return found
 }
@@ -87,28 +87,39 @@ func checkFirstPacket(b []byte) error {
 	return fmt.Errorf("the TUN yields no IP packets (the first begins with [% x]): give its *os.File, or let its Read remove the header", b[:min(len(b), 16)])
 }
 
-// undoDup undoes what the kernel does to a packet when it copies it: it lowers the hop limit and sets DF.
-// It returns false for what is not meant for the engine.
-func undoDup(b []byte, p *addrTable) bool {
-	f, hops := families[0], 8
+func familyOfPacket(b []byte) *family {
 	if header.Version(b) == 6 {
-		f, hops = families[1], 7
+		return ipv6
 	}
-	if p == nil || len(b) < int(f.headerLen) {
-		return false
-	}
-	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
-	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
-	if dst.IsMulticast() || dst == f.tunNextHop || isControl(b, f, b[hops]) {
-		return false
-	}
-	// A reply to a peer that is a client has a foreign destination, too.
-	to := p.lookUp(dst).role
-	arrived := to&roleOwn != 0 || to&roleForeign != 0 && p.lookUp(src).role&roleOwn == 0
-	if !arrived {
+	return ipv4
+}
+
+// hasArrived tells a packet that has arrived from one that was leaving.
+func (known *addrTable) hasArrived(src, dst netip.Addr) bool {
+	to := known.lookUp(dst).role
+	if to&roleOwn != 0 {
 		return true
 	}
-	b[hops]++
+	// A reply to a peer that is a client goes to a peer's address, too.
+	return to&rolePeer != 0 && known.lookUp(src).role&roleOwn == 0
+}
+
+// undoDup restores a packet that the kernel has copied. The kernel has lowered the hop limit, and set DF.
+// It returns false for what is not meant for the engine.
+func undoDup(b []byte, known *addrTable) bool {
+	f := familyOfPacket(b)
+	if known == nil || len(b) < int(f.headerLen) {
+		return false
+	}
+	src, _ := netip.AddrFromSlice(b[f.src:][:f.addrLen])
+	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.addrLen])
+	if dst.IsMulticast() || dst == f.tunNextHop || isControl(b, f) {
+		return false
+	}
+	if !known.hasArrived(src, dst) {
+		return true
+	}
+	b[f.hopLimit]++
 	if h := header.IPv4(b); dst.Is4() && h.HeaderLen() >= header.IPv4Len && h.HeaderLen() <= len(b) {
 		if h.Protocol() == header.ProtoUDP || h.More() || h.FragOffset() > 0 {
 			h.SetFragment(false, h.More(), h.FragOffset())
@@ -119,17 +130,14 @@ func undoDup(b []byte, p *addrTable) bool {
 }
 
 // ingressOf returns the interface on which to deliver a packet from the engine, if there is one.
-func (p *addrTable) ingressOf(b []byte) nic {
+func (known *addrTable) ingressOf(b []byte) nic {
 	var h header.Packet
-	f := families[0]
-	if header.Version(b) == 6 {
-		f = families[1]
-	}
-	if p == nil || len(b) < int(f.headerLen) {
+	f := familyOfPacket(b)
+	if known == nil || len(b) < int(f.headerLen) {
 		return nic{}
 	}
-	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
-	to := p.lookUp(dst)
+	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.addrLen])
+	to := known.lookUp(dst)
 	if to.role&roleOwn == 0 {
 		_ = h.Parse(b) // the kernel validates packets that the engine gives back
 		if !h.Fragment && !h.IsICMPError() {
@@ -142,6 +150,7 @@ func (p *addrTable) ingressOf(b []byte) nic {
 const (
 	batchLen    = 64
 	ethernetLen = 14
+	macLen      = 6
 )
 
 // A batch has frames for one system call.
@@ -153,13 +162,16 @@ type batch struct {
 var batches = sync.Pool{New: func() any { return &batch{Batch: mmsg.NewBatch(batchLen)} }}
 
 func (b *batch) add(p *dpr.Packet, on nic) {
-	packet, kind := p.Bytes(), uint16(unix.ETH_P_IP)
+	packet := p.Bytes()
+	kind := uint16(unix.ETH_P_IP)
 	if header.Version(packet) == 6 {
 		kind = unix.ETH_P_IPV6
 	}
 	h := b.headers[b.Len()][:vnet.Len]
 	if on.mac != nil {
-		h = big.AppendUint16(append(append(h, on.mac...), on.mac...), kind)
+		h = append(h, on.mac...) // the destination
+		h = append(h, on.mac...) // the source
+		h = big.AppendUint16(h, kind)
 	}
 	vnet.Put(h, packet, p.GSO, len(h)-vnet.Len)
 	b.Add(h, packet).SetLink(on.index, kind)
@@ -168,8 +180,9 @@ func (b *batch) add(p *dpr.Packet, on nic) {
 // flush empties the batch, and returns how many packets the kernel took.
 func (b *batch) flush(fd int) (sent int) {
 	for i := 0; i < b.Len(); {
-		n, _ := b.Send(fd, i) // an error is that of the first
-		i, sent = i+max(n, 1), sent+n
+		n, _ := b.Send(fd, i)
+		sent += n
+		i += max(n, 1) // after an error, skip the packet that has caused it
 	}
 	b.Reset()
 	return sent
@@ -185,14 +198,15 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	if d.closed.Load() {
 		return 0, os.ErrClosed
 	}
-	b, p := batches.Get().(*batch), d.addrs.Load()
+	b := batches.Get().(*batch)
+	known := d.addrs.Load()
 	defer batches.Put(b)
 	for i := range pkts {
-		if on := p.ingressOf(pkts[i].Bytes()); on.index != 0 {
+		if on := known.ingressOf(pkts[i].Bytes()); on.index != 0 {
 			b.add(&pkts[i], on)
 		}
 		if b.Full() || i == len(pkts)-1 {
-			sent += b.flush(d.packet)
+			sent += b.flush(d.packetFD)
 		}
 	}
 	d.dropped.Add(uint64(len(pkts) - sent))

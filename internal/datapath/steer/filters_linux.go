@@ -31,7 +31,7 @@ const (
 type filter struct {
 	handle, class uint32
 	priority      uint16
-	own           bool
+	own           bool // a router has added it
 }
 
 func tcHeader(index int, handle, parent uint32, priority uint16) []byte {
@@ -45,7 +45,8 @@ func tcHeader(index int, handle, parent uint32, priority uint16) []byte {
 func listFilters(c *conn, index int, parent uint32) (all []filter, err error) {
 	list, err := c.dump(unix.RTM_GETTFILTER, tcHeader(index, 0, parent, 0))
 	for _, body := range list {
-		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
+		m := nl.DeserializeTcMsg(body)
+		rest := body[nl.SizeofTcMsg:]
 		f := filter{handle: m.Handle, priority: uint16(m.Info >> 16)}
 		f.own = unix.ByteSliceToString(findAttr(rest, nl.TCA_KIND)) == "bpf" && slices.Contains(filterMarks, m.Handle)
 		if class := findAttr(rest, nl.TCA_OPTIONS, nl.TCA_BPF_CLASSID); f.own && len(class) == 4 {
@@ -67,9 +68,12 @@ func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
 		return fmt.Errorf("qdiscs of %s: %w", link.Name, err)
 	}
 	for _, body := range list {
-		m, rest := nl.DeserializeTcMsg(body), body[nl.SizeofTcMsg:]
+		m := nl.DeserializeTcMsg(body)
+		rest := body[nl.SizeofTcMsg:]
+		if int(m.Ifindex) != link.Index || m.Parent != netlink.HANDLE_CLSACT {
+			continue
+		}
 		switch {
-		case int(m.Ifindex) != link.Index || m.Parent != netlink.HANDLE_CLSACT:
 		case unix.ByteSliceToString(findAttr(rest, nl.TCA_KIND)) == "ingress":
 			return fmt.Errorf("interface %[1]s has an ingress qdisc, which has no hook for leaving packets: "+
 				"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", link.Name)
@@ -82,8 +86,8 @@ func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
 
 // An egressFilters is an interface on which this process has put filters.
 type egressFilters struct {
-	ownQdisc bool
-	lostAt   time.Time // when they were found missing; zero while they are there
+	ownQdisc bool      // a router has made the qdisc
+	lostAt   time.Time // when the filters were found missing; zero while they are there
 }
 
 // yieldTime is how long the place of a deleted qdisc is left to the program that has deleted it. A traffic shaper clears
@@ -113,11 +117,15 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *egressFilters)
 			return nil, fmt.Errorf("another program has deleted the clsact qdisc of %s: it is put back after %v, unless an ingress qdisc takes its place", link.Name, yieldTime)
 		}
 	}
-	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL, tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), stringAttr(nl.TCA_KIND, "clsact"))
+	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL,
+		tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), stringAttr(nl.TCA_KIND, "clsact"))
 	if ignoreErrors(err, unix.EEXIST) != nil {
 		return nil, fmt.Errorf("clsact qdisc on %s (needs the kernel's module sch_ingress): %w", link.Name, err)
 	}
-	e := &egressFilters{ownQdisc: err == nil || known != nil && known.ownQdisc || len(own) > 0 && own[0].class == classOwnQdisc}
+	madeNow := err == nil
+	madeBefore := known != nil && known.ownQdisc
+	madeByEarlierRouter := len(own) > 0 && own[0].class == classOwnQdisc
+	e := &egressFilters{ownQdisc: madeNow || madeBefore || madeByEarlierRouter}
 
 	priority := uint16(firstPriority)
 	for slices.ContainsFunc(all, func(f filter) bool { return f.priority == priority }) {
@@ -128,19 +136,27 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *egressFilters)
 	}
 	for mark, action := range map[uint32]nl.TcMirred{
 		// A redirect would fail if the TUN is gone or full, and a listener gives up a handshake whose SYN-ACK it cannot repeat.
-		markSteal:   {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
-		markCopy:    {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_UNSPEC)}, Eaction: int32(netlink.TCA_EGRESS_MIRROR), Ifindex: uint32(tun)},
-		markDeliver: {TcGen: nl.TcGen{Action: int32(netlink.TC_ACT_STOLEN)}, Eaction: int32(netlink.TCA_INGRESS_REDIR), Ifindex: uint32(link.Index)},
+		markSteal:   mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_STOLEN),
+		markCopy:    mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_UNSPEC),
+		markDeliver: mirred(netlink.TCA_INGRESS_REDIR, link.Index, netlink.TC_ACT_STOLEN),
 	} {
-		err := c.do(unix.RTM_NEWTFILTER, unix.NLM_F_CREATE|unix.NLM_F_REPLACE, tcHeader(link.Index, mark, netlink.HANDLE_MIN_EGRESS, priority),
+		err := c.do(unix.RTM_NEWTFILTER, unix.NLM_F_CREATE|unix.NLM_F_REPLACE,
+			tcHeader(link.Index, mark, netlink.HANDLE_MIN_EGRESS, priority),
 			stringAttr(nl.TCA_KIND, "bpf"), filterOptions(mark, action, e.ownQdisc))
 		if err != nil {
-			return nil, errors.Join(fmt.Errorf("filter on %s (needs the kernel's modules cls_bpf and act_mirred): %w", link.Name, err), removeFilters(c, link.Index, e))
+			err = fmt.Errorf("filter on %s (needs the kernel's modules cls_bpf and act_mirred): %w", link.Name, err)
+			return nil, errors.Join(err, removeFilters(c, link.Index, e))
 		}
 	}
 	return e, nil
 }
 
+// mirred returns the action that mirrors or redirects a packet to an interface. The original gets the verdict.
+func mirred(how netlink.MirredAct, ifindex int, verdict netlink.TcAct) nl.TcMirred {
+	return nl.TcMirred{TcGen: nl.TcGen{Action: int32(verdict)}, Eaction: int32(how), Ifindex: uint32(ifindex)}
+}
+
+// filterOptions encodes a filter that applies an action to the packets with a mark.
 func filterOptions(mark uint32, action nl.TcMirred, ownQdisc bool) []byte {
 	const loadMark = 0xfffff000 + 20 // SKF_AD_OFF + SKF_AD_MARK
 	program := []unix.SockFilter{
@@ -151,14 +167,22 @@ func filterOptions(mark uint32, action nl.TcMirred, ownQdisc bool) []byte {
 	}
 	var code []byte
 	for _, i := range program {
-		code = native.AppendUint32(append(native.AppendUint16(code, i.Code), i.Jt, i.Jf), i.K)
+		code = native.AppendUint16(code, i.Code)
+		code = append(code, i.Jt, i.Jf)
+		code = native.AppendUint32(code, i.K)
 	}
 	var class []byte
 	if ownQdisc {
 		class = attr(nl.TCA_BPF_CLASSID, native.AppendUint32(nil, classOwnQdisc))
 	}
-	return nestedAttr(nl.TCA_OPTIONS, class, attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(program)))), attr(nl.TCA_BPF_OPS, code),
-		nestedAttr(nl.TCA_BPF_ACT, nestedAttr(1, stringAttr(nl.TCA_ACT_KIND, "mirred"), nestedAttr(nl.TCA_ACT_OPTIONS, attr(nl.TCA_MIRRED_PARMS, action.Serialize())))))
+	firstAction := nestedAttr(1,
+		stringAttr(nl.TCA_ACT_KIND, "mirred"),
+		nestedAttr(nl.TCA_ACT_OPTIONS, attr(nl.TCA_MIRRED_PARMS, action.Serialize())))
+	return nestedAttr(nl.TCA_OPTIONS,
+		class,
+		attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(program)))),
+		attr(nl.TCA_BPF_OPS, code),
+		nestedAttr(nl.TCA_BPF_ACT, firstAction))
 }
 
 // removeFilters removes any router's filters from an interface, and the qdisc if a router has made it
@@ -168,7 +192,9 @@ func removeFilters(c *conn, index int, known *egressFilters) error {
 	ownQdisc := known != nil && known.ownQdisc
 	for _, f := range ownFilters(all) {
 		ownQdisc = ownQdisc || f.class == classOwnQdisc
-		err = errors.Join(err, ignoreErrors(c.do(unix.RTM_DELTFILTER, 0, tcHeader(index, f.handle, netlink.HANDLE_MIN_EGRESS, f.priority), stringAttr(nl.TCA_KIND, "bpf")), unix.ENODEV, unix.ENOENT))
+		which := tcHeader(index, f.handle, netlink.HANDLE_MIN_EGRESS, f.priority)
+		deleteErr := c.do(unix.RTM_DELTFILTER, 0, which, stringAttr(nl.TCA_KIND, "bpf"))
+		err = errors.Join(err, ignoreErrors(deleteErr, unix.ENODEV, unix.ENOENT))
 	}
 	if err != nil || !ownQdisc {
 		return err
@@ -178,7 +204,8 @@ func removeFilters(c *conn, index int, known *egressFilters) error {
 			return err
 		}
 	}
-	return ignoreErrors(c.do(unix.RTM_DELQDISC, 0, tcHeader(index, clsactHandle, netlink.HANDLE_CLSACT, 0)), unix.ENODEV, unix.ENOENT, unix.EINVAL)
+	err = c.do(unix.RTM_DELQDISC, 0, tcHeader(index, clsactHandle, netlink.HANDLE_CLSACT, 0))
+	return ignoreErrors(err, unix.ENODEV, unix.ENOENT, unix.EINVAL)
 }
 
 // listClsact returns the interfaces that may have filters.

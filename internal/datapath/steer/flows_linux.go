@@ -23,7 +23,8 @@ type digest [digestLen]byte
 
 func (t Tuple) digest() digest {
 	var b [37]byte
-	*(*[16]byte)(b[0:]), *(*[16]byte)(b[16:]) = t.Src.Addr().As16(), t.Dst.Addr().As16()
+	*(*[16]byte)(b[0:]) = t.Src.Addr().As16()
+	*(*[16]byte)(b[16:]) = t.Dst.Addr().As16()
 	big.PutUint16(b[32:], t.Src.Port())
 	big.PutUint16(b[34:], t.Dst.Port())
 	b[36] = byte(t.Proto)
@@ -48,9 +49,14 @@ const (
 	digestLen = 16
 
 	magic = "carom!"
+)
 
-	addFlow, deleteFlow = 1, 2
-	renewNew, renewFlow = 3, 4
+// The operations of control packets.
+const (
+	addFlow = 1 + iota
+	deleteFlow
+	renewNew  // the lease of a new UDP flow
+	renewFlow // the lease of a UDP flow that has had several datagrams
 )
 
 // A controlSocket sends control packets of one family. It is bound to the TUN, so those that no rule
@@ -72,7 +78,9 @@ func openControl(f *family, tun string) (*controlSocket, error) {
 	} else {
 		// Otherwise the kernel searches a source address for each packet, and may find none.
 		s.to = unix.RawSockaddrInet6{Family: unix.AF_INET6, Addr: f.tunNextHop.As16()}
-		err = errors.Join(err, unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1), unix.Bind(fd, &unix.SockaddrInet6{Addr: f.tunNextHop.As16()}))
+		err = errors.Join(err,
+			unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1),
+			unix.Bind(fd, &unix.SockaddrInet6{Addr: f.tunNextHop.As16()}))
 	}
 	if err != nil {
 		unix.Close(fd)
@@ -87,29 +95,45 @@ func markOption(mark uint32) int { return int(int32(mark)) }
 // sendControl reports whether a rule has consumed the packet, which the kernel signals with EPERM.
 func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 []byte) bool {
 	var b [header.IPv6Len + controlLen]byte
-	i, n := 0, header.IPv4Len
+	f := ipv4
 	if src.Unmap().Is4() {
-		header.PutIPv4(b[:], &header.IPv4Fields{TotalLen: n + len(l4), ID: 1, TTL: hops, Protocol: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+		header.PutIPv4(b[:], &header.IPv4Fields{
+			TotalLen: header.IPv4Len + len(l4),
+			ID:       1,
+			TTL:      hops,
+			Protocol: uint8(proto),
+			Src:      src.As16(),
+			Dst:      dst.As16(),
+		})
 	} else {
-		i, n = 1, header.IPv6Len
-		header.PutIPv6(b[:], &header.IPv6Fields{PayloadLen: len(l4), HopLimit: hops, NextHeader: uint8(proto), Src: src.As16(), Dst: dst.As16()})
+		f = ipv6
+		header.PutIPv6(b[:], &header.IPv6Fields{
+			PayloadLen: len(l4),
+			HopLimit:   hops,
+			NextHeader: uint8(proto),
+			Src:        src.As16(),
+			Dst:        dst.As16(),
+		})
 	}
-	n += copy(b[n:], l4)
+	copy(b[f.headerLen:], l4)
+	length := int(f.headerLen) + len(l4)
 
 	d.socketsMu.RLock()
 	defer d.socketsMu.RUnlock()
-	s := d.control[i]
+	s := d.control[f.index()]
 	if s == nil {
 		return false
 	}
-	_, _, errno := unix.RawSyscall6(unix.SYS_SENDTO, uintptr(s.fd), uintptr(unsafe.Pointer(&b)), uintptr(n), 0, uintptr(unsafe.Pointer(&s.to)), unsafe.Sizeof(s.to))
+	_, _, errno := unix.RawSyscall6(unix.SYS_SENDTO, uintptr(s.fd),
+		uintptr(unsafe.Pointer(&b)), uintptr(length), 0,
+		uintptr(unsafe.Pointer(&s.to)), unsafe.Sizeof(s.to))
 	return errno == unix.EPERM
 }
 
 func (d *Device) changeFlow(t Tuple, operation byte, value uint32) bool {
 	var b [controlLen]byte
-	big.PutUint16(b[0:], t.Src.Port())
-	big.PutUint16(b[2:], t.Dst.Port())
+	big.PutUint16(b[srcPortOffset:], t.Src.Port())
+	big.PutUint16(b[dstPortOffset:], t.Dst.Port())
 	native.PutUint32(b[controlValue:], value)
 	b[controlOperation] = operation
 	copy(b[controlMagic:], magic)
@@ -118,8 +142,11 @@ func (d *Device) changeFlow(t Tuple, operation byte, value uint32) bool {
 }
 
 // isControl recognizes a control packet that no rule has consumed.
-func isControl(b []byte, f *family, hops byte) bool {
-	return hops == 0 && len(b) == int(f.headerLen)+controlLen && string(b[f.headerLen+controlMagic:][:len(magic)]) == magic
+func isControl(b []byte, f *family) bool {
+	if b[f.hopLimit] != 0 || len(b) != int(f.headerLen)+controlLen {
+		return false
+	}
+	return string(b[f.headerLen+controlMagic:][:len(magic)]) == magic
 }
 
 // Add steers the packets with a tuple to the TUN, whether they arrive or leave, and stores a value for
@@ -134,7 +161,8 @@ func (d *Device) Add(t Tuple, value uint32) bool {
 	if last := d.lastFailedWait.Load(); last != nil && time.Since(*last) < time.Second {
 		return false
 	}
-	for pause := 50 * time.Microsecond; pause < cmp.Or(d.resizeTimeout, resizeTimeout)/2; pause *= 2 {
+	timeout := cmp.Or(d.resizeTimeout, resizeTimeout)
+	for pause := 50 * time.Microsecond; pause < timeout/2; pause *= 2 {
 		time.Sleep(pause)
 		if d.changeFlow(t, addFlow, value) {
 			return true
@@ -157,7 +185,7 @@ func (d *Device) Renew(outer dpr.FlowKey, state flowstate.State) {
 	if state == flowstate.UDPFlow {
 		operation = renewFlow
 	}
-	d.changeFlow(Tuple{dpr.UDP, outer.Client, outer.Frontend}, operation, 0)
+	d.changeFlow(Tuple{Proto: dpr.UDP, Src: outer.Client, Dst: outer.Frontend}, operation, 0)
 }
 
 // Leases returns what is left of the leases, of this process or an earlier one. It may be called before Apply.
@@ -271,9 +299,10 @@ func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
 }
 
 func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]uint32) error {
-	if err := f.listElements(c, setValues, func(key, attrs []byte) {
+	err := f.listElements(c, setValues, func(key, attrs []byte) {
 		values[digest(key)] = native.Uint32(findAttr(attrs, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
-	}); err != nil {
+	})
+	if err != nil {
 		return err
 	}
 	return f.listElements(c, setFlows, func(key, _ []byte) {
@@ -284,10 +313,14 @@ func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]
 
 // parseTuple decodes a key that the match of tuple has loaded.
 func (f *family) parseTuple(key []byte) Tuple {
-	src, _ := netip.AddrFromSlice(key[:f.size])
-	dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
-	rest := key[2*f.size:] // each part has four bytes
-	return Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}
+	src, _ := netip.AddrFromSlice(key[:f.addrLen])
+	dst, _ := netip.AddrFromSlice(key[f.addrLen : 2*f.addrLen])
+	rest := key[2*f.addrLen:] // each part has four bytes
+	return Tuple{
+		Proto: dpr.Proto(rest[0]),
+		Src:   netip.AddrPortFrom(src, big.Uint16(rest[4:])),
+		Dst:   netip.AddrPortFrom(dst, big.Uint16(rest[8:])),
+	}
 }
 
 // Heartbeat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only
@@ -313,7 +346,7 @@ func (d *Device) sendHeartbeats() {
 }
 
 func (d *Device) sendSignal(port uint16) {
-	if p := d.addrs.Load(); p == nil || !p.complete || d.closed.Load() {
+	if known := d.addrs.Load(); known == nil || !known.complete || d.closed.Load() {
 		return
 	}
 	var syn [header.TCPLen]byte
@@ -324,5 +357,3 @@ func (d *Device) sendSignal(port uint16) {
 		}
 	}
 }
-
-func (f *family) index() int { return int(f.size / 16) }

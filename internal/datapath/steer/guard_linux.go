@@ -29,16 +29,17 @@ func InstallGuard(ports []uint16, limit time.Duration) error {
 	t.create()
 	var elements [][]byte
 	for _, p := range ports {
-		elements = append(elements, nestedAttr(unix.NFTA_LIST_ELEM, nestedAttr(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, big.AppendUint16(nil, p)))))
+		elements = append(elements, element(big.AppendUint16(nil, p)))
 	}
-	timeout := durationAttr(unix.NFTA_SET_TIMEOUT, max(limit, 10*time.Millisecond)) // less than a tick would mean for ever
-	t.addElements(set, t.addSet(set, nftables.TypeInetService, unix.NFT_SET_TIMEOUT, timeout, sizeAttr(1<<16)), elements)
+	timeout := durationAttr(unix.NFTA_SET_TIMEOUT, max(limit, minSetTimeout))
+	id := t.addSet(set, nftables.TypeInetService, unix.NFT_SET_TIMEOUT, timeout, sizeAttr(1<<16))
+	t.addElements(set, id, elements)
 	// The reset of a container has the service's port only after address translation.
 	t.addHook(chain, unix.NF_INET_POST_ROUTING, math.MaxInt32-2)
 	// Health checks need the resets on loopback, and the router replies to probes with resets of its own.
-	t.addRule(chain, isNot(tcpFlags(header.RST), 0), in(transport(0, 2), set),
-		isNot(meta(expr.MetaKeyOIFTYPE), native.AppendUint16(nil, unix.ARPHRD_LOOPBACK)...),
-		isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...), drop)
+	leavesHost := isNot(meta(expr.MetaKeyOIFTYPE), native.AppendUint16(nil, unix.ARPHRD_LOOPBACK)...)
+	isNotFromRouter := isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
+	t.addRule(chain, hasAnyFlag(header.RST), in(transport(srcPortOffset, 2), set), leavesHost, isNotFromRouter, drop)
 	nft, err := dial(unix.NETLINK_NETFILTER)
 	if err == nil {
 		defer nft.close()

@@ -43,9 +43,10 @@ func (d *Device) mayFlushRuleset() bool {
 			return false
 		}
 	}
-	tables, _ := d.nft.dump(nftKind(unix.NFT_MSG_GETTABLE), make([]byte, 4))
-	return slices.ContainsFunc(tables, func(t []byte) bool {
-		return t[0] == unix.NFPROTO_INET && !bytes.HasPrefix(findAttr(t[4:], unix.NFTA_TABLE_NAME), []byte(tableName))
+	tables, _ := d.nft.dump(nftKind(unix.NFT_MSG_GETTABLE), make([]byte, nftHeaderLen))
+	return slices.ContainsFunc(tables, func(body []byte) bool {
+		name := findAttr(body[nftHeaderLen:], unix.NFTA_TABLE_NAME)
+		return body[0] == unix.NFPROTO_INET && !bytes.HasPrefix(name, []byte(tableName))
 	})
 }
 
@@ -58,11 +59,13 @@ func (d *Device) mayDisplaceShaper(name string) bool {
 	}
 	filters, _ := listFilters(d.route, link.Attrs().Index, netlink.HANDLE_MIN_INGRESS)
 	qdiscs, _ := d.links.QdiscList(link)
-	ifbs, _ := d.route.dump(unix.RTM_GETLINK, make([]byte, unix.SizeofIfInfomsg), nestedAttr(unix.IFLA_LINKINFO, stringAttr(unix.IFLA_INFO_KIND, "ifb")))
+	onlyIFBs := nestedAttr(unix.IFLA_LINKINFO, stringAttr(unix.IFLA_INFO_KIND, "ifb"))
+	ifbs, _ := d.route.dump(unix.RTM_GETLINK, make([]byte, unix.SizeofIfInfomsg), onlyIFBs)
 	isIFB := func(body []byte) bool { // without the module, the kernel lists all interfaces
 		link, err := netlink.LinkDeserialize(nil, body)
 		return err == nil && link.Type() == "ifb" && link.Attrs().Flags&net.FlagUp != 0
 	}
 	shapes := func(q netlink.Qdisc) bool { return slices.Contains([]string{"htb", "hfsc", "cbq", "cake"}, q.Type()) }
-	return len(filters) == 0 && (slices.ContainsFunc(ifbs, isIFB) || slices.ContainsFunc(qdiscs, shapes))
+	hasShaper := slices.ContainsFunc(ifbs, isIFB) || slices.ContainsFunc(qdiscs, shapes)
+	return hasShaper && len(filters) == 0
 }

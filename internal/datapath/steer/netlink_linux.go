@@ -22,11 +22,18 @@ type message struct {
 	body        []byte
 }
 
+// align rounds a length up to netlink's boundary of four bytes.
+func align(n int) int { return (n + 3) &^ 3 }
+
 // attr encodes an attribute.
 func attr(kind uint16, parts ...[]byte) []byte {
 	data := slices.Concat(parts...)
-	b := native.AppendUint16(native.AppendUint16(nil, uint16(4+len(data))), kind)
-	return append(append(b, data...), make([]byte, -len(data)&3)...)
+	length := unix.NLA_HDRLEN + len(data)
+	b := make([]byte, align(length))
+	native.PutUint16(b, uint16(length))
+	native.PutUint16(b[2:], kind)
+	copy(b[unix.NLA_HDRLEN:], data)
+	return b
 }
 
 func nestedAttr(kind uint16, parts ...[]byte) []byte { return attr(kind|unix.NLA_F_NESTED, parts...) }
@@ -36,12 +43,16 @@ func uint32Attr(kind uint16, n uint32) []byte        { return attr(kind, big.App
 // parseAttrs decodes a list of attributes.
 func parseAttrs(b []byte) iter.Seq2[uint16, []byte] {
 	return func(yield func(uint16, []byte) bool) {
-		for len(b) >= 4 {
+		for len(b) >= unix.NLA_HDRLEN {
 			n := int(native.Uint16(b))
-			if n < 4 || n > len(b) || !yield(native.Uint16(b[2:])&^unix.NLA_F_NESTED, b[4:n]) {
+			if n < unix.NLA_HDRLEN || n > len(b) {
 				return
 			}
-			b = b[min(len(b), (n+3)&^3):]
+			kind := native.Uint16(b[2:]) &^ unix.NLA_F_NESTED
+			if !yield(kind, b[unix.NLA_HDRLEN:n]) {
+				return
+			}
+			b = b[min(len(b), align(n)):]
 		}
 	}
 }
@@ -67,10 +78,17 @@ func parseMessages(b []byte) iter.Seq[message] {
 			if n < unix.NLMSG_HDRLEN || n > len(b) {
 				return
 			}
-			if !yield(message{native.Uint16(b[4:]), native.Uint16(b[6:]), native.Uint32(b[8:]), native.Uint32(b[12:]), b[unix.NLMSG_HDRLEN:n]}) {
+			m := message{
+				kind:   native.Uint16(b[4:]),
+				flags:  native.Uint16(b[6:]),
+				seq:    native.Uint32(b[8:]),
+				sender: native.Uint32(b[12:]),
+				body:   b[unix.NLMSG_HDRLEN:n],
+			}
+			if !yield(m) {
 				return
 			}
-			b = b[min(len(b), (n+3)&^3):]
+			b = b[min(len(b), align(n)):]
 		}
 	}
 }
@@ -92,13 +110,21 @@ func dial(protocol int) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = errors.Join(unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}), unix.SetsockoptInt(fd, unix.SOL_NETLINK, unix.NETLINK_CAP_ACK, 1))
+	err = errors.Join(
+		unix.Bind(fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}),
+		unix.SetsockoptInt(fd, unix.SOL_NETLINK, unix.NETLINK_CAP_ACK, 1),
+	)
 	name, nameErr := unix.Getsockname(fd)
 	if err := errors.Join(err, nameErr); err != nil {
 		unix.Close(fd)
 		return nil, err
 	}
-	return &conn{file: os.NewFile(uintptr(fd), "netlink"), fd: fd, port: name.(*unix.SockaddrNetlink).Pid, buf: make([]byte, maxDatagram)}, nil
+	return &conn{
+		file: os.NewFile(uintptr(fd), "netlink"),
+		fd:   fd,
+		port: name.(*unix.SockaddrNetlink).Pid,
+		buf:  make([]byte, maxDatagram),
+	}, nil
 }
 
 func (c *conn) close() {
@@ -119,11 +145,16 @@ func (c *conn) exchange(list []message, each func(message)) error {
 	var b []byte
 	for _, m := range list {
 		b = native.AppendUint32(b, uint32(unix.NLMSG_HDRLEN+len(m.body)))
-		b = native.AppendUint16(native.AppendUint16(b, m.kind), m.flags|unix.NLM_F_REQUEST)
-		b = append(native.AppendUint32(native.AppendUint32(b, c.seq), 0), m.body...)
+		b = native.AppendUint16(b, m.kind)
+		b = native.AppendUint16(b, m.flags|unix.NLM_F_REQUEST)
+		b = native.AppendUint32(b, c.seq)
+		b = native.AppendUint32(b, 0) // the kernel knows the sender
+		b = append(b, m.body...)
 	}
-	if len(b) > maxDatagram && unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(b)) != nil {
-		_ = unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUF, len(b)) // if that is too little, Write says so
+	if len(b) > maxDatagram {
+		if err := unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(b)); err != nil {
+			_ = unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUF, len(b)) // if that is too little, Write says so
+		}
 	}
 	if _, err := unix.Write(c.fd, b); err != nil {
 		return err
@@ -135,13 +166,15 @@ func (c *conn) exchange(list []message, each func(message)) error {
 		case errors.Is(err, unix.EAGAIN):
 			return first
 		case errors.Is(err, unix.ENOBUFS):
-			continue // only errors are so many, and the first is still there
+			continue // only errors can overflow the buffer, and the first of them is still there
 		case err != nil:
 			return err
 		}
 		for m := range parseMessages(c.buf[:n]) {
+			if m.seq != c.seq || first != nil {
+				continue
+			}
 			switch {
-			case m.seq != c.seq || first != nil:
 			case m.flags&unix.NLM_F_DUMP_INTR != 0:
 				first = unix.EINTR
 			case m.kind == unix.NLMSG_ERROR || m.kind == unix.NLMSG_DONE:
@@ -174,7 +207,8 @@ func (c *conn) dump(kind uint16, body ...[]byte) (all [][]byte, err error) {
 // retryDump lists again if the listed things changed meanwhile.
 func retryDump(list func() error) (err error) {
 	for range 10 {
-		if err = list(); !errors.Is(err, unix.EINTR) {
+		err = list()
+		if !errors.Is(err, unix.EINTR) {
 			break
 		}
 	}

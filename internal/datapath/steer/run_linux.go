@@ -26,20 +26,22 @@ func (d *Device) Blocked() error {
 // and may call any method. It also puts filters back, and on interfaces that appear.
 func (d *Device) Run(ctx context.Context, lost func()) {
 	ctx, cancel := context.WithCancel(ctx)
-	touched, eventsLost, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
-	var watchers panics.Group
-	watchers.Go(ctx, func() {
+	touched := make(chan struct{}, 1)
+	eventsLost := make(chan struct{}, 1)
+	linksChanged := make(chan struct{}, 1)
+	var readers panics.Group
+	readers.Go(ctx, func() {
 		defer cancel()
-		d.watchTables(touched, eventsLost)
+		d.readTableEvents(touched, eventsLost)
 	})
-	watchers.Go(ctx, func() {
-		d.routeEvents.watch(func(message) { cadence.Signal(linksChanged) }, func() { cadence.Signal(linksChanged) })
+	readers.Go(ctx, func() {
+		d.routeEvents.readEvents(func(message) { cadence.Signal(linksChanged) }, func() { cadence.Signal(linksChanged) })
 	})
 	defer func() {
 		for _, c := range []*conn{d.nftEvents, d.routeEvents} {
-			_ = c.file.SetReadDeadline(time.Unix(1, 0)) // fails if it is closed, which ends the watcher, too
+			_ = c.file.SetReadDeadline(time.Unix(1, 0)) // fails if it is closed, which ends the reader, too
 		}
-		watchers.Wait()
+		readers.Wait()
 	}()
 
 	var lastHeartbeat time.Time
@@ -50,7 +52,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 		case <-ctx.Done():
 			return
 		case <-touched:
-			_ = d.whileApplied(func() error { return d.writeTables(true) })
+			_ = d.whileApplied(func() error { return d.writeTables(recreateSets) })
 		case <-eventsLost:
 			_ = d.whileApplied(d.repairTables)
 		case <-linksChanged:
@@ -73,17 +75,19 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 	}
 }
 
+// whileApplied calls f under the lock, if the kernel has this Device's rules and the Device is open.
 func (d *Device) whileApplied(f func() error) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.ruleCounts == [len(families)]int{} || d.released || d.closed.Load() {
+	hasRules := d.ruleCounts != [len(families)]int{}
+	if !hasRules || d.released || d.closed.Load() {
 		return nil
 	}
 	return f()
 }
 
-// watch reads events until the socket is closed or its deadline has passed.
-func (c *conn) watch(each func(message), missed func()) {
+// readEvents reads until the socket is closed or its deadline has passed. It calls missed if events were lost.
+func (c *conn) readEvents(each func(message), missed func()) {
 	for {
 		n, err := c.file.Read(c.buf)
 		if errors.Is(err, unix.ENOBUFS) {
@@ -99,28 +103,39 @@ func (c *conn) watch(each func(message), missed func()) {
 	}
 }
 
-// watchTables signals when a transaction of another process has touched the tables, and when events were lost.
-func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
-	var ours bool
+// readTableEvents signals when a transaction of another process has touched the tables, and when events were lost.
+func (d *Device) readTableEvents(touched, eventsLost chan<- struct{}) {
+	var isTouched bool // by the current transaction
 	endTransaction := func() {
-		if ours {
+		if isTouched {
 			cadence.Signal(touched)
 		}
-		ours = false
+		isTouched = false
 	}
-	d.nftEvents.watch(func(m message) {
-		switch {
-		case m.kind == nftKind(unix.NFT_MSG_NEWGEN):
+	d.nftEvents.readEvents(func(m message) {
+		if m.kind == nftKind(unix.NFT_MSG_NEWGEN) {
 			endTransaction()
-		case m.sender == d.nft.port || m.sender == 0 || len(m.body) < 4:
-		case m.body[0] == unix.NFPROTO_IPV4 || m.body[0] == unix.NFPROTO_IPV6:
-			// All kinds of message have the table's name in this attribute.
-			ours = ours || unix.ByteSliceToString(findAttr(m.body[4:], unix.NFTA_TABLE_NAME)) == tableName
+		} else if d.isForeignChange(m) {
+			isTouched = true
 		}
 	}, func() {
 		endTransaction()
 		cadence.Signal(eventsLost)
 	})
+}
+
+// isForeignChange reports whether an event says that another process has changed one of the router's tables.
+func (d *Device) isForeignChange(m message) bool {
+	const kernel = 0
+	if m.sender == d.nft.port || m.sender == kernel || len(m.body) < nftHeaderLen {
+		return false
+	}
+	if id := m.body[0]; id != ipv4.id && id != ipv6.id {
+		return false
+	}
+	// All kinds of message have the table's name in this attribute.
+	name := findAttr(m.body[nftHeaderLen:], unix.NFTA_TABLE_NAME)
+	return unix.ByteSliceToString(name) == tableName
 }
 
 // repairTables recreates the tables if they are not as they were written.
@@ -135,7 +150,7 @@ func (d *Device) repairTables() error {
 			return wrapNftError(err)
 		}
 		if state != stamped || len(rules) != d.ruleCounts[i] {
-			return d.writeTables(true)
+			return d.writeTables(recreateSets)
 		}
 	}
 	return nil
@@ -143,13 +158,15 @@ func (d *Device) repairTables() error {
 
 // checkHeartbeats returns why the last heartbeat has not counted, after it has repaired what it can for the next.
 func (d *Device) checkHeartbeats() error {
-	arrived, sent := true, d.lastSent.Load()
+	arrived := true
+	sent := d.lastSent.Load()
 	for i, f := range families {
-		found := !d.familyInUse[i].Load()
-		if !found {
-			if err := f.listElements(d.nft, setFresh, func(_, _ []byte) { found = true }); err != nil {
-				return wrapNftError(err)
-			}
+		if !d.familyInUse[i].Load() {
+			continue
+		}
+		found := false
+		if err := f.listElements(d.nft, setFresh, func(_, _ []byte) { found = true }); err != nil {
+			return wrapNftError(err)
 		}
 		arrived = arrived && found
 	}
@@ -164,14 +181,16 @@ func (d *Device) checkHeartbeats() error {
 		return err
 	}
 	link, err := d.links.LinkByIndex(d.tunIndex)
-	if err == nil {
-		err = errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables())
+	if err != nil {
+		return err
 	}
-	if err == nil {
-		began := time.Now()
-		if err = d.checkDelivery(); time.Since(began) > canaryTimeout/2 { // the table may have forgotten the canaries
-			return d.Blocked()
-		}
+	if err := errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables()); err != nil {
+		return err
+	}
+	began := time.Now()
+	err = d.checkDelivery()
+	if time.Since(began) > canaryTimeout/2 { // the table may have forgotten the canaries
+		return d.Blocked()
 	}
 	if err != nil {
 		return err
@@ -187,8 +206,10 @@ func (d *Device) checkHeartbeats() error {
 func (d *Device) reportHeartbeats(misses int, why error) {
 	const maxMisses = 2 // the first miss may have been repaired
 	switch {
-	case misses == 0 && d.blocked.Swap(nil) != nil:
-		d.log.Info("packets reach the router again")
+	case misses == 0:
+		if former := d.blocked.Swap(nil); former != nil {
+			d.log.Info("packets reach the router again")
+		}
 	case misses >= maxMisses && fmt.Sprint(d.Blocked()) != why.Error():
 		d.blocked.Store(&why)
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)

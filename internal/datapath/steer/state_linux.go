@@ -10,37 +10,41 @@ import (
 
 // StateFor returns the state that captures the packets of services on a host, and those that peers redirect there.
 func StateFor(view *network.View, services []dpr.Service, peers []dpr.Peer) State {
-	w := State{Ingress: make(map[netip.Addr]int), Services: []dpr.Service{}}
+	state := State{Ingress: make(map[netip.Addr]int), Services: []dpr.Service{}}
 	for _, c := range view.Interfaces {
 		if c.IsEgressOnly() && c.Link != nil {
-			w.Egress = append(w.Egress, c.Link.Attrs().Index)
+			state.Egress = append(state.Egress, c.Link.Attrs().Index)
 		}
 		if c.Clients {
-			w.Interfaces = append(w.Interfaces, c.Name)
+			state.Interfaces = append(state.Interfaces, c.Name)
 		}
 		if c.Node {
-			w.NodeInterface = c.Name
+			state.NodeInterface = c.Name
 		}
 	}
-	var foreign []netip.Addr
+	var peerAddrs []netip.Addr
 	for i := range peers {
-		p := &peers[i]
-		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.WhyNotPeerAddr(a) != "" })...)
+		for _, a := range peers[i].Addrs {
+			if view.WhyNotPeerAddr(a) == "" {
+				peerAddrs = append(peerAddrs, a)
+			}
+		}
 	}
 	for _, service := range services {
 		own, theirs := service, service
 		// The kernel knows nothing of an address that was taken over, so all of its packets go to the engine.
-		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(foreign, a) })
-		theirs.Addrs = foreign
-		w.Services, w.PeerServices = append(w.Services, own), append(w.PeerServices, theirs)
+		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(peerAddrs, a) })
+		theirs.Addrs = peerAddrs
+		state.Services = append(state.Services, own)
+		state.PeerServices = append(state.PeerServices, theirs)
 		for _, a := range own.Addrs {
 			if index, _ := view.Ingress(a); index != 0 {
-				w.Ingress[a] = index
+				state.Ingress[a] = index
 			}
 		}
 	}
-	w.PeerIngress = peerIngress(view, peers)
-	return w
+	state.PeerIngress = peerIngress(view, peers)
+	return state
 }
 
 // peerIngress returns the interfaces by which clients reach the addresses of peers that this host takes over: those

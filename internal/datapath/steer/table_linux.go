@@ -24,24 +24,63 @@ var versionStamp = []byte{0xca, 1, 6}
 type family struct {
 	name         string // in nft's language
 	id           byte   // both NFPROTO_ and AF_
-	size         uint32 // of an address
-	src, dst     uint32 // offsets in the header
+	addrLen      uint32
+	hopLimit     int    // its offset in the header
+	src, dst     uint32 // the offsets of the addresses
 	headerLen    uint32
 	addrType     nftables.SetDatatype
-	icmp         byte
-	errors       [][2]byte  // ranges of ICMP types
+	icmp         byte       // the protocol number
+	errorTypes   [][2]byte  // ranges of ICMP types
 	tunNextHop   netip.Addr // what is routed to the TUN; no host has it (RFC 6890, RFC 6666)
 	canarySource netip.Addr // the source of canaries: no client has it (RFC 7534), and no list of bogons
 }
 
-var families = [...]*family{
-	{"ip", unix.NFPROTO_IPV4, 4, 12, 16, 20, nftables.TypeIPAddr, unix.IPPROTO_ICMP, [][2]byte{{3, 3}, {11, 12}}, netip.MustParseAddr("192.0.0.202"), netip.MustParseAddr("192.175.48.6")},
-	{"ip6", unix.NFPROTO_IPV6, 16, 8, 24, 40, nftables.TypeIP6Addr, unix.IPPROTO_ICMPV6, [][2]byte{{1, 4}}, netip.MustParseAddr("100::ca80"), netip.MustParseAddr("2620:4f:8000::6")},
+var ipv4 = &family{
+	name:         "ip",
+	id:           unix.NFPROTO_IPV4,
+	addrLen:      4,
+	hopLimit:     8,
+	src:          12,
+	dst:          16,
+	headerLen:    20,
+	addrType:     nftables.TypeIPAddr,
+	icmp:         unix.IPPROTO_ICMP,
+	errorTypes:   [][2]byte{{3, 3}, {11, 12}}, // unreachable; time exceeded and parameter problem
+	tunNextHop:   netip.MustParseAddr("192.0.0.202"),
+	canarySource: netip.MustParseAddr("192.175.48.6"),
 }
 
-func (f *family) has(a netip.Addr) bool { return a.BitLen() == int(8*f.size) }
+var ipv6 = &family{
+	name:         "ip6",
+	id:           unix.NFPROTO_IPV6,
+	addrLen:      16,
+	hopLimit:     7,
+	src:          8,
+	dst:          24,
+	headerLen:    40,
+	addrType:     nftables.TypeIP6Addr,
+	icmp:         unix.IPPROTO_ICMPV6,
+	errorTypes:   [][2]byte{{1, 4}}, // from unreachable to parameter problem
+	tunNextHop:   netip.MustParseAddr("100::ca80"),
+	canarySource: netip.MustParseAddr("2620:4f:8000::6"),
+}
+
+var families = [...]*family{ipv4, ipv6}
+
+// index returns the family's place in families.
+func (f *family) index() int {
+	if f == ipv4 {
+		return 0
+	}
+	return 1
+}
+
+func (f *family) has(a netip.Addr) bool { return a.BitLen() == int(8*f.addrLen) }
 
 func nftKind(kind uint16) uint16 { return unix.NFNL_SUBSYS_NFTABLES<<8 | kind }
+
+// nftHeaderLen is the length of struct nfgenmsg, which precedes the attributes of a message. Its first byte is the family.
+const nftHeaderLen = 4
 
 // tableHeader begins a message about a table, or about something in it.
 func (f *family) tableHeader(table string) []byte {
@@ -58,27 +97,32 @@ const (
 )
 
 func (f *family) inspectTable(c *conn) (tableState, error) {
-	var flags, data []byte
-	err := c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETTABLE), body: f.tableHeader(tableName)}}, func(m message) {
-		flags = slices.Clone(findAttr(m.body[4:], unix.NFTA_TABLE_FLAGS))
-	})
+	flags, err := getNftAttr(c, unix.NFT_MSG_GETTABLE, f.tableHeader(tableName), unix.NFTA_TABLE_FLAGS)
 	if err != nil {
 		return absent, ignoreErrors(err, unix.ENOENT, unix.EAFNOSUPPORT)
 	}
-	err = c.exchange([]message{{kind: nftKind(unix.NFT_MSG_GETSET), body: append(f.tableHeader(tableName), stringAttr(unix.NFTA_SET_NAME, setValues)...)}}, func(m message) {
-		data = slices.Clone(findAttr(m.body[4:], unix.NFTA_SET_USERDATA))
-	})
-	if bytes.Equal(data, versionStamp) && bytes.Equal(flags, make([]byte, 4)) { // a flag would make it dormant
+	set := append(f.tableHeader(tableName), stringAttr(unix.NFTA_SET_NAME, setValues)...)
+	stamp, err := getNftAttr(c, unix.NFT_MSG_GETSET, set, unix.NFTA_SET_USERDATA)
+	isActive := bytes.Equal(flags, make([]byte, 4)) // a flag would make the table dormant
+	if isActive && bytes.Equal(stamp, versionStamp) {
 		return stamped, nil
 	}
 	return foreign, ignoreErrors(err, unix.ENOENT)
+}
+
+// getNftAttr asks for one object, and returns one of its attributes.
+func getNftAttr(c *conn, request uint16, object []byte, attribute uint16) (value []byte, err error) {
+	err = c.exchange([]message{{kind: nftKind(request), body: object}}, func(m message) {
+		value = slices.Clone(findAttr(m.body[nftHeaderLen:], attribute))
+	})
+	return value, err
 }
 
 // listElements calls each with the key and all attributes of each element of a set.
 func (f *family) listElements(c *conn, set string, each func(key, attrs []byte)) error {
 	list, err := c.dump(nftKind(unix.NFT_MSG_GETSETELEM), f.tableHeader(tableName), stringAttr(unix.NFTA_SET_ELEM_LIST_SET, set))
 	for _, body := range list {
-		for _, e := range parseAttrs(findAttr(body[4:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
+		for _, e := range parseAttrs(findAttr(body[nftHeaderLen:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
 			each(findAttr(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), e)
 		}
 	}
@@ -121,7 +165,8 @@ func (x *transaction) table(f *family, name string) *table {
 }
 
 func (t *table) queue(kind, flags uint16, attrs ...[]byte) {
-	t.x.list = append(t.x.list, message{kind: nftKind(kind), flags: flags, body: append(t.tableHeader(t.tableName), slices.Concat(attrs...)...)})
+	body := append(t.tableHeader(t.tableName), slices.Concat(attrs...)...)
+	t.x.list = append(t.x.list, message{kind: nftKind(kind), flags: flags, body: body})
 }
 
 func (t *table) create() { t.queue(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) }
@@ -149,14 +194,21 @@ func (t *table) addRule(chain string, parts ...match) {
 		list = append(list, nestedAttr(unix.NFTA_LIST_ELEM, b)...)
 	}
 	t.rules++
-	t.queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, stringAttr(unix.NFTA_RULE_CHAIN, chain), nestedAttr(unix.NFTA_RULE_EXPRESSIONS, list))
+	t.queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND,
+		stringAttr(unix.NFTA_RULE_CHAIN, chain), nestedAttr(unix.NFTA_RULE_EXPRESSIONS, list))
 }
 
 // addSet returns the number by which the rest of the transaction may refer to the set.
 func (t *table) addSet(name string, key nftables.SetDatatype, flags uint32, attrs ...[]byte) uint32 {
 	t.x.sets++
-	t.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE, stringAttr(unix.NFTA_SET_NAME, name), uint32Attr(unix.NFTA_SET_ID, t.x.sets), uint32Attr(unix.NFTA_SET_FLAGS, flags),
-		uint32Attr(unix.NFTA_SET_KEY_TYPE, key.GetNFTMagic()), uint32Attr(unix.NFTA_SET_KEY_LEN, key.Bytes), attr(unix.NFTA_SET_USERDATA, versionStamp), slices.Concat(attrs...))
+	t.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE,
+		stringAttr(unix.NFTA_SET_NAME, name),
+		uint32Attr(unix.NFTA_SET_ID, t.x.sets),
+		uint32Attr(unix.NFTA_SET_FLAGS, flags),
+		uint32Attr(unix.NFTA_SET_KEY_TYPE, key.GetNFTMagic()),
+		uint32Attr(unix.NFTA_SET_KEY_LEN, key.Bytes),
+		attr(unix.NFTA_SET_USERDATA, versionStamp),
+		slices.Concat(attrs...))
 	return t.x.sets
 }
 
@@ -166,13 +218,17 @@ func (t *table) flushSet(name string) {
 
 func (t *table) addElements(name string, id uint32, elements [][]byte) {
 	for some := range slices.Chunk(elements, 1000) { // an attribute holds 64 KiB
-		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE, stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name), uint32Attr(unix.NFTA_SET_ELEM_LIST_SET_ID, id),
+		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE,
+			stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name),
+			uint32Attr(unix.NFTA_SET_ELEM_LIST_SET_ID, id),
 			nestedAttr(unix.NFTA_SET_ELEM_LIST_ELEMENTS, some...))
 	}
 }
 
-func element(a netip.Addr, attrs ...[]byte) []byte {
-	return nestedAttr(unix.NFTA_LIST_ELEM, nestedAttr(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, a.AsSlice())), slices.Concat(attrs...))
+// element encodes an element of a set.
+func element(key []byte, attrs ...[]byte) []byte {
+	keyAttr := nestedAttr(unix.NFTA_SET_ELEM_KEY, attr(unix.NFTA_DATA_VALUE, key))
+	return nestedAttr(unix.NFTA_LIST_ELEM, keyAttr, slices.Concat(attrs...))
 }
 
 func durationAttr(kind uint16, d time.Duration) []byte {
