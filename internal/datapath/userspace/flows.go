@@ -81,7 +81,7 @@ func (d *Flows) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 func (d *Flows) HasInheritedFlows() bool { return d.hasInherited }
 
 // Filter returns the kernel's device as the engine is to see it.
-func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{kernel, d} }
+func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{Device: kernel, flows: d} }
 
 // Prepare takes the holds, the timeouts and the peers of a state. Call it before the kernel gets that state.
 func (d *Flows) Prepare(s datapath.State) {
@@ -136,7 +136,7 @@ func (d *Flows) adoptAnswered() {
 func (d *Flows) recordsOf(answered steer.TimesLeft) (flows []*dpr.FlowRecord) {
 	for f, left := range answered {
 		// A pending flow is translated, or has moved to a peer since. AddFlow leaves out such flows once they are restored.
-		if !d.journal.isPending(flowID{dpr.UDP, f}) {
+		if !d.journal.isPending(udpID(f)) {
 			state, idle := d.journal.timeouts.Load().WithTimeLeft(left)
 			flows = append(flows, &dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f, State: state, Idle: idle})
 		}
@@ -148,7 +148,7 @@ func (d *Flows) recordsOf(answered steer.TimesLeft) (flows []*dpr.FlowRecord) {
 func (d *Flows) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	pending := make([]bool, len(flows))
 	for i, f := range flows { // first, since a flow may be restored meanwhile
-		pending[i] = d.journal.isPending(flowID{dpr.TCP, f})
+		pending[i] = d.journal.isPending(tcpID(f))
 	}
 	err := d.EngineOnly.SocketStates(flows, states)
 	for i := range flows {

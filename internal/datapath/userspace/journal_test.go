@@ -51,7 +51,7 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	require.True(t, j.Claim(f))
 	j.flushRelease()
 	require.Len(t, kernel.has, 2, "the client's tuple is the same, and must stay")
-	require.Contains(t, kernel.has, flowID{dpr.TCP, f.Inner}.reply())
+	require.Contains(t, kernel.has, idOf(&f).reply(f.Inner))
 
 	j.Release(f)
 	j.flushRelease()

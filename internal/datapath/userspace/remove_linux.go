@@ -5,7 +5,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
@@ -14,12 +13,7 @@ import (
 func CountLeftoverFlows() (flows int, err error) {
 	err = withLeftoverFlows(func(served []dpr.FlowKey, others int, sockets *network.Sockets) error {
 		states, err := sockets.SocketStates(served)
-		flows = others
-		for _, state := range states {
-			if state != flowstate.SocketGone {
-				flows++
-			}
-		}
+		flows = others + countOpen(states)
 		return err
 	})
 	return flows, err
