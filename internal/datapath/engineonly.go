@@ -149,15 +149,25 @@ func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []flowstate.Socket
 func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, _ error) {
 	for f := range t.Engine.Control().DescribeFlows(time.Now()) {
 		open := f.State != flowstate.Embryonic && f.State != flowstate.Closed
-		if !open || f.Peer != "" || f.PeerGone || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
+		isServedHere := f.Peer == "" && !f.PeerGone
+		if !open || !isServedHere {
+			continue
+		}
+		if a := f.Frontend.Addr(); !subnet.Covered(peers, a) && !subnet.Covered(own, a) {
 			continue
 		}
 		if f.State == flowstate.Unconfirmed {
 			f.State = flowstate.Established
 		}
 		list = append(list, dpr.FlowRecord{
-			Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle,
-			SeenReply: f.SeenReply, Unreplied: f.Unreplied, ClientIdle: f.ClientIdle,
+			Proto:      f.Proto,
+			FlowKey:    f.FlowKey,
+			Inner:      f.Inner,
+			State:      f.State,
+			Idle:       f.Idle,
+			SeenReply:  f.SeenReply,
+			Unreplied:  f.Unreplied,
+			ClientIdle: f.ClientIdle,
 		})
 	}
 	return list, nil
@@ -167,7 +177,11 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 func (t *EngineOnly) Stats() (Stats, error) {
 	e := t.Engine.Control().Stats()
 	return Stats{
-		Offloaded: e.Verdicts[dpr.ToPeer.String()],
-		PeerGone:  e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
+		Offloaded:    e.Verdicts[dpr.ToPeer.String()],
+		PeerGone:     e.PeerGone,
+		Held:         e.Held,
+		TableFull:    e.TableFull,
+		PortsChanged: e.PortsChanged,
+		Dropped:      map[string]uint64{},
 	}, nil
 }

@@ -57,19 +57,20 @@ func (l *FlowLister) awaitListing(ctx context.Context, d Datapath, r *request) (
 	l.waiting = append(l.waiting, r)
 	defer func() { l.waiting = slices.DeleteFunc(l.waiting, func(w *request) bool { return w == r }) }()
 	for r.listing == nil {
-		switch running := l.running; {
-		case ctx.Err() != nil:
-			return nil, ctx.Err()
-		case running == nil:
-			l.listForAll(d)
-		default:
-			l.runUnlocked(func() {
-				select {
-				case <-running:
-				case <-ctx.Done():
-				}
-			})
+		if err := ctx.Err(); err != nil {
+			return nil, err
 		}
+		running := l.running
+		if running == nil {
+			l.listForAll(d)
+			continue
+		}
+		l.runUnlocked(func() {
+			select {
+			case <-running:
+			case <-ctx.Done():
+			}
+		})
 	}
 	return r.listing, nil
 }
@@ -79,7 +80,8 @@ func (l *FlowLister) listForAll(d Datapath) {
 	batch := slices.DeleteFunc(slices.Clone(l.waiting), func(r *request) bool { return r.listing != nil })
 	var peers, own []netip.Addr
 	for _, r := range batch {
-		peers, own = append(peers, r.peers...), append(own, r.own...)
+		peers = append(peers, r.peers...)
+		own = append(own, r.own...)
 	}
 	l.running = make(chan struct{})
 	defer func() {

@@ -34,7 +34,9 @@ func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, path
 	}
 	length := max(p.Len, min(mtu, pathMTU))
 	padded := *p
-	padded.Buf, padded.Off, padded.Len = make([]byte, dpr.Headroom+length), dpr.Headroom, length
+	padded.Buf = make([]byte, dpr.Headroom+length)
+	padded.Off = dpr.Headroom
+	padded.Len = length
 	copy(padded.Bytes(), p.Bytes())
 	return padded
 }
@@ -42,15 +44,15 @@ func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, path
 // NewSegment returns a TCP segment without data, such as a probe. The ports of fields are ignored.
 func NewSegment(from, to netip.AddrPort, fields header.TCPFields) dpr.Packet {
 	fields.SrcPort, fields.DstPort = from.Port(), to.Port()
-	ip := header.IPv4Len
+	ipLen := header.IPv4Len
 	if to.Addr().Is6() {
-		ip = header.IPv6Len
+		ipLen = header.IPv6Len
 	}
-	p := dpr.Packet{Buf: make([]byte, dpr.Headroom+ip+header.TCPLen), Off: dpr.Headroom, Len: ip + header.TCPLen}
+	p := dpr.Packet{Buf: make([]byte, dpr.Headroom+ipLen+header.TCPLen), Off: dpr.Headroom, Len: ipLen + header.TCPLen}
 	src, dst := header.Addr(from.Addr().As16()), header.Addr(to.Addr().As16())
 	b := p.Bytes()
-	header.PutTCP(b[ip:], &fields)
-	header.PutChecksum(b[ip:], header.ProtoTCP, &src, &dst)
+	header.PutTCP(b[ipLen:], &fields)
+	header.PutChecksum(b[ipLen:], header.ProtoTCP, &src, &dst)
 	const ttl = 64
 	if to.Addr().Is6() {
 		header.PutIPv6(b, &header.IPv6Fields{PayloadLen: header.TCPLen, NextHeader: header.ProtoTCP, HopLimit: ttl, Src: src, Dst: dst})

@@ -73,7 +73,13 @@ func pinCheckpoint(path string, checkpoint []byte) error {
 	padded := make([]byte, entries*checkpointEntry)
 	binary.BigEndian.PutUint32(padded, uint32(len(checkpoint)))
 	copy(padded[checkpointHeader:], checkpoint)
-	spec := &ebpf.MapSpec{Name: pinnedCheckpoint, Type: ebpf.Array, KeySize: 4, ValueSize: checkpointEntry, MaxEntries: uint32(entries)}
+	spec := &ebpf.MapSpec{
+		Name:       pinnedCheckpoint,
+		Type:       ebpf.Array,
+		KeySize:    4,
+		ValueSize:  checkpointEntry,
+		MaxEntries: uint32(entries),
+	}
 	for entry := range slices.Chunk(padded, checkpointEntry) {
 		spec.Contents = append(spec.Contents, ebpf.MapKV{Key: uint32(len(spec.Contents)), Value: entry})
 	}
@@ -99,8 +105,12 @@ func readCheckpoint(path string) ([]byte, error) {
 		}
 		padded = append(padded, entry...)
 	}
-	if len(padded) < checkpointHeader || uint64(binary.BigEndian.Uint32(padded)) > uint64(len(padded)-checkpointHeader) {
-		return nil, fmt.Errorf("%s is not a checkpoint: delete it", path)
+	if len(padded) >= checkpointHeader {
+		length := binary.BigEndian.Uint32(padded)
+		rest := padded[checkpointHeader:]
+		if uint64(length) <= uint64(len(rest)) {
+			return append([]byte(nil), rest[:length]...), nil
+		}
 	}
-	return append([]byte(nil), padded[checkpointHeader:][:binary.BigEndian.Uint32(padded)]...), nil
+	return nil, fmt.Errorf("%s is not a checkpoint: delete it", path)
 }

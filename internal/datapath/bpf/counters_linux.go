@@ -37,13 +37,14 @@ type hostService struct{ host, service string }
 const maxCounters = 16384
 
 func mapCounters(m *ebpf.Map) (*counterArray, error) {
-	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(flowcount.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	b, err := mapShared(m, maxCounters*int(unsafe.Sizeof(flowcount.Counters{})))
 	if err != nil {
 		return nil, fmt.Errorf("map the counters: %w", os.NewSyscallError("mmap", err))
 	}
 	return &counterArray{
 		cells:   unsafe.Slice((*flowcount.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
-		indexes: map[hostService]uint32{}, owners: make([]counterOwner, 1),
+		indexes: map[hostService]uint32{},
+		owners:  make([]counterOwner, 1),
 	}, nil
 }
 
@@ -53,9 +54,10 @@ func (m *counterArray) release() error {
 	type cell struct{ live, open int32 }
 	last := make([]cell, len(m.owners))
 	for i := range last {
-		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
+		last[i] = cell{live: m.cells[i].Live.Load(), open: m.cells[i].Open.Load()}
 	}
-	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(flowcount.Counters{})); err != nil {
+	size := uintptr(len(m.cells)) * unsafe.Sizeof(flowcount.Counters{})
+	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), size); err != nil {
 		return fmt.Errorf("bpf: release the counters: %w", err)
 	}
 	for i, c := range last {
@@ -63,6 +65,11 @@ func (m *counterArray) release() error {
 		m.cells[i].Open.Store(c.open)
 	}
 	return nil
+}
+
+// mapShared maps an array of the programs into this process's memory, for reading and writing.
+func mapShared(m *ebpf.Map, size int) ([]byte, error) {
+	return unix.Mmap(m.FD(), 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 }
 
 // makePrivate replaces memory that is shared with the kernel by zeroes.
@@ -73,7 +80,7 @@ func makePrivate(at unsafe.Pointer, size uintptr) error {
 
 // index returns the index of a pair's counter, which stays the same until retain leaves the pair out.
 func (m *counterArray) index(host, service string) uint32 {
-	key := hostService{host, service}
+	key := hostService{host: host, service: service}
 	m.mu.RLock()
 	n := m.indexes[key]
 	inUse := m.owners[n].inUse
@@ -83,11 +90,13 @@ func (m *counterArray) index(host, service string) uint32 {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if n = m.indexes[key]; n == 0 {
+	n = m.indexes[key]
+	if n == 0 {
 		n = m.allocate()
 	}
 	if n != 0 {
-		m.indexes[key], m.owners[n] = n, counterOwner{key, true}
+		m.indexes[key] = n
+		m.owners[n] = counterOwner{hostService: key, inUse: true}
 	}
 	return n
 }
@@ -118,7 +127,8 @@ func (m *counterArray) retain(peers, services map[string]bool) {
 	defer m.mu.Unlock()
 	for i := range m.owners {
 		o := &m.owners[i]
-		o.inUse = o.inUse && (o.host == "" || peers[o.host]) && services[o.service]
+		hostStays := o.host == "" || peers[o.host]
+		o.inUse = o.inUse && hostStays && services[o.service]
 	}
 	m.isFull = false
 }

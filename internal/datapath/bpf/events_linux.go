@@ -36,7 +36,8 @@ func openLoadEvents(m *ebpf.Map) (_ *loadEvents, err error) {
 		return nil, os.NewSyscallError("fcntl", err)
 	}
 	err = unix.SetNonblock(fd, true)
-	e, size := &loadEvents{file: os.NewFile(uintptr(fd), datapathMapLoadEvents)}, os.Getpagesize()
+	e := &loadEvents{file: os.NewFile(uintptr(fd), datapathMapLoadEvents)}
+	size := os.Getpagesize()
 	for i, access := range [...]int{unix.PROT_READ | unix.PROT_WRITE, unix.PROT_READ} {
 		if err == nil {
 			e.pages[i], err = unix.Mmap(fd, int64(i*size), size, access, unix.MAP_SHARED)
@@ -49,8 +50,8 @@ func openLoadEvents(m *ebpf.Map) (_ *loadEvents, err error) {
 	return e, nil
 }
 
-// watch calls f after each wake-up, until ctx is done. Then it closes the ring buffer.
-func (e *loadEvents) watch(ctx context.Context, f func()) error {
+// run calls f after each wake-up, until ctx is done. Then it closes the ring buffer.
+func (e *loadEvents) run(ctx context.Context, f func()) error {
 	defer e.close()
 	defer context.AfterFunc(ctx, func() { e.file.Close() })()
 	raw, err := e.file.SyscallConn()
@@ -68,7 +69,8 @@ func (e *loadEvents) watch(ctx context.Context, f func()) error {
 
 // discardRecords empties the ring, and reports whether it had records.
 func (e *loadEvents) discardRecords(uintptr) bool {
-	consumer, producer := (*uintptr)(unsafe.Pointer(&e.pages[0][0])), (*uintptr)(unsafe.Pointer(&e.pages[1][0]))
+	consumer := (*uintptr)(unsafe.Pointer(&e.pages[0][0]))
+	producer := (*uintptr)(unsafe.Pointer(&e.pages[1][0]))
 	end := atomic.LoadUintptr(producer)
 	return atomic.SwapUintptr(consumer, end) != end
 }
@@ -82,16 +84,17 @@ func (e *loadEvents) close() {
 	}
 }
 
-// watchLoad calls the function of OnCountChange when the programs ask for that, until ctx is done.
-func (dp *Datapath) watchLoad(ctx context.Context) error {
+// reportCountChanges calls the function of OnCountChange when the programs ask for that, until ctx is done.
+func (dp *Datapath) reportCountChanges(ctx context.Context) error {
 	dp.mu.Lock()
-	events, err := (*loadEvents)(nil), error(os.ErrClosed)
+	var events *loadEvents
+	err := os.ErrClosed
 	if !dp.closed {
 		events, err = openLoadEvents(dp.progs.objects.LoadEvents)
 	}
 	dp.mu.Unlock()
 	if err == nil {
-		err = events.watch(ctx, func() {
+		err = events.run(ctx, func() {
 			if f := dp.onCountChange.Load(); f != nil {
 				(*f)()
 			}

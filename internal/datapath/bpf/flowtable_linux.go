@@ -32,7 +32,7 @@ type flowTable struct {
 const bucketsPerLookup = 1024
 
 func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
-	b, err := unix.Mmap(filter.FD(), 0, int(filter.ValueSize()), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	b, err := mapShared(filter, int(filter.ValueSize()))
 	if err != nil {
 		return nil, fmt.Errorf("map the filter of flows: %w", err)
 	}
@@ -67,7 +67,12 @@ func (t *flowTable) rawMapCall(command uintptr, key *datapathFlowKey, f *datapat
 	attr := struct {
 		fd, _             uint32
 		key, value, flags uint64
-	}{fd: uint32(t.entries.FD()), key: uint64(uintptr(unsafe.Pointer(key))), value: uint64(uintptr(unsafe.Pointer(f))), flags: flags}
+	}{
+		fd:    uint32(t.entries.FD()),
+		key:   uint64(uintptr(unsafe.Pointer(key))),
+		value: uint64(uintptr(unsafe.Pointer(f))),
+		flags: flags,
+	}
 	if _, _, errno := unix.RawSyscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr)); errno != 0 {
 		return errno
 	}
@@ -145,7 +150,8 @@ func (t *flowTable) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, 
 	t.keysMu.Lock()
 	hints := slices.AppendSeq(make([]datapathFlowKey, 0, len(t.keys)), maps.Keys(t.keys))
 	t.keysMu.Unlock()
-	keys, values = hints[:0], make([]datapathFlow, len(hints))
+	keys = hints[:0]
+	values = make([]datapathFlow, len(hints))
 	for i := range hints {
 		if t.entries.Lookup(&hints[i], &values[len(keys)]) == nil {
 			keys = append(keys, hints[i])

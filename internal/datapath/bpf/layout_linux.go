@@ -31,7 +31,8 @@ func readMap[K, V any](m *ebpf.Map, types *btf.Spec, key, value string, each fun
 	if err != nil {
 		return err
 	}
-	keys, values := rawSlice(m.KeySize()), rawSlice(m.ValueSize())
+	keys := rawSlice(m.KeySize())
+	values := rawSlice(m.ValueSize())
 	cursor := new(ebpf.MapBatchCursor)
 	for err == nil {
 		var n int
@@ -52,8 +53,10 @@ func readMap[K, V any](m *ebpf.Map, types *btf.Spec, key, value string, each fun
 // rawSlice allocates a batch of entries of the given size.
 func rawSlice(size uint32) reflect.Value {
 	const batch = 4096
-	return reflect.MakeSlice(reflect.SliceOf(reflect.ArrayOf(int(size), reflect.TypeFor[byte]())), batch, batch)
+	return reflect.MakeSlice(reflect.SliceOf(byteArrayType(int(size))), batch, batch)
 }
+
+func byteArrayType(size int) reflect.Type { return reflect.ArrayOf(size, reflect.TypeFor[byte]()) }
 
 // pinTypes pins the description of the maps' types.
 func pinTypes(path string) error {
@@ -66,8 +69,12 @@ func pinTypes(path string) error {
 		return err
 	}
 	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: pinnedTypes, Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(types)), MaxEntries: 1,
-		Contents: []ebpf.MapKV{{Key: uint32(0), Value: types}},
+		Name:       pinnedTypes,
+		Type:       ebpf.Array,
+		KeySize:    4,
+		ValueSize:  uint32(len(types)),
+		MaxEntries: 1,
+		Contents:   []ebpf.MapKV{{Key: uint32(0), Value: types}},
 	})
 	if err != nil {
 		return err
@@ -105,11 +112,14 @@ func findStruct(types *btf.Spec, name string) (*btf.Struct, error) {
 
 // sameLayouts reports whether the structures have the same fields at the same offsets in both versions.
 func sameLayouts(pinned, current *btf.Spec, names ...string) bool {
+	sameField := func(a, b btf.Member) bool { return a.Name == b.Name && a.Offset == b.Offset }
 	for _, name := range names {
 		a, errA := findStruct(pinned, name)
 		b, errB := findStruct(current, name)
-		if errA != nil || errB != nil || a.Size != b.Size ||
-			!slices.EqualFunc(a.Members, b.Members, func(x, y btf.Member) bool { return x.Name == y.Name && x.Offset == y.Offset }) {
+		if errA != nil || errB != nil {
+			return false
+		}
+		if a.Size != b.Size || !slices.EqualFunc(a.Members, b.Members, sameField) {
 			return false
 		}
 	}
@@ -138,7 +148,7 @@ func planCopies(types *btf.Spec, name string, to reflect.Type) (list fieldCopies
 			return nil, err
 		}
 		if found && size == int(f.Type.Size()) {
-			list = append(list, fieldCopy{int(member.Offset.Bytes()), int(f.Offset), size})
+			list = append(list, fieldCopy{from: int(member.Offset.Bytes()), to: int(f.Offset), size: size})
 		}
 	}
 	return list, nil
@@ -147,7 +157,8 @@ func planCopies(types *btf.Spec, name string, to reflect.Type) (list fieldCopies
 // apply copies the fields from a byte array to the structure behind a pointer.
 func (list fieldCopies) apply(from, to reflect.Value) {
 	src := from.Slice(0, from.Len()).Bytes()
-	dst := reflect.NewAt(reflect.ArrayOf(int(to.Type().Elem().Size()), reflect.TypeFor[byte]()), to.UnsafePointer()).Elem()
+	size := int(to.Type().Elem().Size())
+	dst := reflect.NewAt(byteArrayType(size), to.UnsafePointer()).Elem()
 	for _, m := range list {
 		copy(dst.Slice(m.to, m.to+m.size).Bytes(), src[m.from:m.from+m.size])
 	}

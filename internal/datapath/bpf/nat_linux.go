@@ -11,7 +11,6 @@ import (
 	"unsafe"
 
 	"github.com/cilium/ebpf"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
@@ -59,19 +58,26 @@ func natLimitsFor(maxFlows int) natLimits {
 	// share returns n/32 of the table.
 	share := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
 	return natLimits{
-		queued: min(share(4), longestQueue), assuredUDP: share(16),
-		lowWater: share(26), highWater: share(28), direct: share(29), redirected: share(30),
+		queued:     min(share(4), longestQueue),
+		assuredUDP: share(16),
+		lowWater:   share(26),
+		highWater:  share(28),
+		direct:     share(29),
+		redirected: share(30),
 	}
 }
 
 func openNATTable(objects *datapathObjects) (*natTable, error) {
-	b, err := unix.Mmap(objects.NatSummaries.FD(), 0, int(unsafe.Sizeof(datapathNatSummary{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	b, err := mapShared(objects.NatSummaries, int(unsafe.Sizeof(datapathNatSummary{})))
 	if err != nil {
 		return nil, fmt.Errorf("map the summary of the NAT table: %w", os.NewSyscallError("mmap", err))
 	}
 	return &natTable{
-		entries: objects.NatEntries, byOuter: objects.NatByOuter, expire: objects.NatExpire,
-		summary: (*datapathNatSummary)(unsafe.Pointer(unsafe.SliceData(b))), loads: map[string]uint32{},
+		entries: objects.NatEntries,
+		byOuter: objects.NatByOuter,
+		expire:  objects.NatExpire,
+		summary: (*datapathNatSummary)(unsafe.Pointer(unsafe.SliceData(b))),
+		loads:   map[string]uint32{},
 	}, nil
 }
 
@@ -84,7 +90,7 @@ func (t *natTable) release() error {
 	last := map[uint32]counts{}
 	for _, index := range t.loads {
 		s := t.counts(index)
-		last[index] = counts{s.Live.Load(), s.Opened.Load()}
+		last[index] = counts{live: s.Live.Load(), opened: s.Opened.Load()}
 	}
 	if err := makePrivate(unsafe.Pointer(t.summary), unsafe.Sizeof(*t.summary)); err != nil {
 		return fmt.Errorf("bpf: release the summary of the NAT table: %w", err)
@@ -102,7 +108,10 @@ func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 // counts returns the counts at an index of the summary's loads.
 func (t *natTable) counts(index uint32) flowcount.SocketCounts {
 	load := &t.summary.Loads[index]
-	return flowcount.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
+	return flowcount.SocketCounts{
+		Live:   (*atomic.Int32)(unsafe.Pointer(&load.Established)),
+		Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened)),
+	}
 }
 
 // countWaiting returns the waiting connections at an index of the summary's loads, and clears the slots that have
@@ -111,7 +120,8 @@ func (t *natTable) counts(index uint32) flowcount.SocketCounts {
 func (t *natTable) countWaiting(index uint32, clock uint64) int {
 	const waitingTicks = 3 // as in nat.h
 	slots := &t.summary.Loads[index].Waiting
-	slot := func(age int) *int32 { return &slots[(clock/uint64(tick)-uint64(age))%uint64(len(slots))] }
+	currentTick := clock / uint64(tick)
+	slot := func(age int) *int32 { return &slots[(currentTick-uint64(age))%uint64(len(slots))] }
 	first, end := waitingTicks, len(slots)-1         // the last slot is the next tick's, which may begin at any moment
 	if clock-t.counted > waitingTicks*uint64(tick) { // no router has cleared the slots, so their age is unknown
 		first, end = 0, len(slots)
@@ -120,7 +130,9 @@ func (t *natTable) countWaiting(index uint32, clock uint64) int {
 		atomic.StoreInt32(slot(age), 0)
 	}
 	count := func(age int) uint64 { return uint64(max(atomic.LoadInt32(slot(age)), 0)) }
-	return int(count(0) + count(1) + count(2)*(uint64(tick)-clock%uint64(tick))/uint64(tick))
+	restOfTick := uint64(tick) - clock%uint64(tick)
+	fading := count(2) * restOfTick / uint64(tick)
+	return int(count(0) + count(1) + fading)
 }
 
 // loadIndex returns a service's index in the summary's loads: the one that it had under an earlier process, or
@@ -131,7 +143,8 @@ func (t *natTable) loadIndex(service string) uint32 {
 	}
 	hash := fnv.New64a()
 	hash.Write([]byte(service))
-	id, taken := hash.Sum64()|1, map[uint32]bool{}
+	id := hash.Sum64() | 1 // 0 marks an index that was never used
+	taken := map[uint32]bool{}
 	for _, index := range t.loads {
 		taken[index] = true
 	}
@@ -143,11 +156,13 @@ func (t *natTable) loadIndex(service string) uint32 {
 		}
 		isFree := !taken[index] && t.counts(index).Live.Load() == 0
 		// An index that was never used is better: an earlier process's service may yet be named.
-		if isFree && (chosen == 0 || t.summary.Loads[index].Service == 0) {
+		isBetter := chosen == 0 || t.summary.Loads[index].Service == 0
+		if isFree && isBetter {
 			chosen = index
 		}
 	}
-	t.summary.Loads[chosen].Service, t.loads[service] = id, chosen
+	t.summary.Loads[chosen].Service = id
+	t.loads[service] = chosen
 	return chosen
 }
 
@@ -176,7 +191,8 @@ func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapa
 	inner = *outer
 	var mapping datapathNatInner
 	if t.byOuter.Lookup(outer, &mapping) == nil {
-		inner.Frontend, inner.ClientPort = mapping.Addr, mapping.ClientPort
+		inner.Frontend = mapping.Addr
+		inner.ClientPort = mapping.ClientPort
 	}
 	found = t.entries.Lookup(&inner, &e) == nil && e.outer(&inner) == *outer
 	return inner, e, found
@@ -233,7 +249,8 @@ func (t *natTable) runExpire(x natExpiry) error {
 func (e *datapathNatEntry) has(flags uint32) bool { return e.Flags&flags != 0 }
 
 func (e *datapathNatEntry) isClosed() bool {
-	return e.has(natReset|natRemoved) || e.has(natClientFINAcked) && e.has(natServerFINAcked)
+	bothFINsAcked := e.has(natClientFINAcked) && e.has(natServerFINAcked)
+	return bothFINsAcked || e.has(natReset|natRemoved)
 }
 
 // isOpening reports whether a handshake may be under way, with or without a socket. now is in ticks.
@@ -244,7 +261,11 @@ func (e *datapathNatEntry) isOpening(now uint32) bool {
 
 // isEstablished reports whether the flow counts as load.
 func (e *datapathNatEntry) isEstablished() bool {
-	return (e.has(natSession) || e.has(natAssured) && !e.has(natUDP)) && !e.has(natClientFIN|natServerFIN|natMaybeReset|natReset|natRemoved)
+	if e.has(natClientFIN | natServerFIN | natMaybeReset | natReset | natRemoved) {
+		return false
+	}
+	isConnection := e.has(natAssured) && !e.has(natUDP)
+	return isConnection || e.has(natSession)
 }
 
 func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.outer(inner) != *inner }
@@ -252,7 +273,8 @@ func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.
 // outer returns the tuple that the flow has on the wire.
 func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
 	k := *inner
-	k.Frontend, k.ClientPort = e.Frontend, e.ClientPort
+	k.Frontend = e.Frontend
+	k.ClientPort = e.ClientPort
 	return k
 }
 

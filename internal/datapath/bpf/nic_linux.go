@@ -23,7 +23,8 @@ func (c *nic) release() (err error) {
 	if c.detach != nil {
 		err = c.detach()
 	}
-	c.link, c.detach = nil, nil
+	c.link = nil
+	c.detach = nil
 	return err
 }
 

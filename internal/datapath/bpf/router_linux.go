@@ -24,7 +24,7 @@ func (r *routerState) open(objects *datapathObjects) error {
 	if err := r.setClock(objects.ReadClock); err != nil {
 		return err
 	}
-	page, err := unix.Mmap(objects.RouterState.FD(), 0, os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	page, err := mapShared(objects.RouterState, os.Getpagesize())
 	if err != nil {
 		return fmt.Errorf("map the heartbeat: %w", err)
 	}

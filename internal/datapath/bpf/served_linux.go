@@ -52,14 +52,20 @@ func (dp *Datapath) CountWaiting(counts map[string]int) {
 // updateFull updates and returns whether this host serves so many flows that peers should redirect no more to it.
 // The table still has room for those that are on their way.
 func (dp *Datapath) updateFull() bool {
-	limits, size := natLimitsFor(dp.cfg.MaxFlows), dp.progs.nat.size()
-	dp.full = size >= limits.highWater || dp.full && size >= limits.lowWater
+	limits := natLimitsFor(dp.cfg.MaxFlows)
+	size := dp.progs.nat.size()
+	threshold := limits.highWater
+	if dp.full {
+		threshold = limits.lowWater
+	}
+	dp.full = size >= threshold
 	return dp.full
 }
 
 // tableUsage returns how full the map of flows and the NAT table are.
 func (dp *Datapath) tableUsage() map[flowcount.Table]flowcount.Usage {
-	flows, nat := dp.progs.flows, dp.progs.nat
+	flows := dp.progs.flows
+	nat := dp.progs.nat
 	size := dp.cfg.MaxFlows
 	return map[flowcount.Table]flowcount.Usage{
 		flowcount.Offloaded:    {Used: flows.size(), Limit: size},
@@ -76,7 +82,8 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketS
 		var indexes []int
 		for i, f := range flows {
 			outer := tcpKey(f)
-			switch inner, e, found := t.find(&outer); {
+			inner, e, found := t.find(&outer)
+			switch {
 			case found && e.isOpening(dp.router.ticks()):
 				states[i] = flowstate.SocketOpening
 			case !found, e.isClosed():
@@ -84,7 +91,8 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketS
 			case e.isEstablished():
 				states[i] = flowstate.SocketOpen // if its socket is gone, the sweep finds that out
 			default:
-				uncertain, indexes = append(uncertain, inner), append(indexes, i)
+				uncertain = append(uncertain, inner)
+				indexes = append(indexes, i)
 			}
 		}
 		found, err := lookUpSockets(dp.network.Sockets, uncertain)
@@ -118,8 +126,12 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 				continue
 			}
 			f := dpr.FlowRecord{
-				Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), Inner: inner.decode(), State: state, Idle: e.idle(now),
-				Age: max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
+				Proto:   dpr.Proto(inner.Protocol),
+				FlowKey: outer.decode(),
+				Inner:   inner.decode(),
+				State:   state,
+				Idle:    e.idle(now),
+				Age:     max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
 			}
 			if f.Proto == dpr.UDP {
 				f.SeenReply = e.has(natReplied)
@@ -136,7 +148,8 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 // ReleaseFlow implements datapath.Datapath.
 func (dp *Datapath) ReleaseFlow(f dpr.FlowKey) {
 	_ = dp.withNATTable("ReleaseFlow", func(t *natTable) error { // after an error the flow is listed and released again
-		inner, e, found := t.find(new(keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f})))
+		outer := keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f})
+		inner, e, found := t.find(&outer)
 		if !found {
 			return nil
 		}
@@ -182,8 +195,10 @@ func (dp *Datapath) forgetEnded(t *natTable) (foundNone bool) {
 			continue
 		}
 		foundNone = false
-		if e.isClosed() || !e.isEstablished() && !e.isOpening(dp.router.ticks()) {
-			keys, entries = append(keys, *inner), append(entries, *e)
+		isLive := e.isEstablished() || e.isOpening(dp.router.ticks())
+		if e.isClosed() || !isLive {
+			keys = append(keys, *inner)
+			entries = append(entries, *e)
 		}
 	}
 	_ = dp.removeSocketless(t, keys, entries)
@@ -203,7 +218,9 @@ func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]flowstat
 // the programs saw their packets; without an entry they would not count, and a redirected flow could
 // take the tuple of a container's connection.
 func (dp *Datapath) importConnections() error {
-	t, now, limit := dp.progs.nat, dp.router.ticks(), natLimitsFor(dp.cfg.MaxFlows).direct
+	t := dp.progs.nat
+	now := dp.router.ticks()
+	limit := natLimitsFor(dp.cfg.MaxFlows).direct
 	var failed error
 	err := dp.network.Sockets.List(func(c dpr.FlowKey, closing bool) {
 		inner := tcpKey(c)
@@ -212,8 +229,13 @@ func (dp *Datapath) importConnections() error {
 			return
 		}
 		e := datapathNatEntry{
-			Flags: natAssured, Frontend: inner.Frontend, ClientPort: inner.ClientPort,
-			LoadIndex: uint16(s.LoadIndex), Ifindex: s.Ifindex, Since: now, LastSeen: now,
+			Flags:      natAssured,
+			Frontend:   inner.Frontend,
+			ClientPort: inner.ClientPort,
+			LoadIndex:  uint16(s.LoadIndex),
+			Ifindex:    s.Ifindex,
+			Since:      now,
+			LastSeen:   now,
 		}
 		if closing {
 			e.Flags |= natServerFIN

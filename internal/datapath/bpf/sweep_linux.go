@@ -18,19 +18,23 @@ const (
 	nextLookUp  = 30 * time.Second
 	// A sweep comes when an entry is due. But the pause before it is at least sweepCost times as long as the last
 	// one took, within these limits.
-	sweepCost                   = 200
-	shortestPause, longestPause = time.Second, 5 * time.Second
+	sweepCost     = 200
+	shortestPause = time.Second
+	longestPause  = 5 * time.Second
 )
 
 // runSweeper removes the entries of flows that are over, until ctx is done.
 func (dp *Datapath) runSweeper(ctx context.Context) {
 	// Without a router the programs have no clock for TCP, so its idle times count from this one's start.
 	start := dp.router.ticks()
-	for last, pause := start, shortestPause; ; {
+	last := start
+	pause := shortestPause
+	for {
 		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), pause+cadence.Period)) {
 			return
 		}
-		began, now := time.Now(), dp.router.ticks()
+		began := time.Now()
+		now := dp.router.ticks()
 		var due time.Duration
 		err := dp.withNATTable("sweep", func(t *natTable) (err error) {
 			due, err = dp.sweep(t, start, last, now)
@@ -39,7 +43,9 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 		if err != nil && ctx.Err() == nil {
 			dp.cfg.Log.Warn("bpf: cannot remove the NAT entries of flows that are over, will try again", "err", err)
 		}
-		last, pause = now, max(due, min(max(sweepCost*time.Since(began), shortestPause), longestPause))
+		last = now
+		rest := min(max(sweepCost*time.Since(began), shortestPause), longestPause)
+		pause = max(due, rest)
 	}
 }
 
@@ -47,7 +53,9 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 // and of this one. It returns the time until the next entry is due, which may be one that does not exist yet.
 // Closed connections are never due: they are no load, and are evicted if they are many.
 func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
-	running, sinceLast, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, dp.timeouts.Load()
+	running := time.Duration(now-start) * tick
+	sinceLast := time.Duration(now-last) * tick
+	timeouts := dp.timeouts.Load()
 	udp := flowstate.UDPTimeouts{New: timeouts.UDPNew, Flow: timeouts.UDP}
 	due = min(firstLookUp, udp.New, udp.Flow)
 	var keys []datapathFlowKey
@@ -69,15 +77,19 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 			}
 		default:
 			if lookUpsAfter(idle) > lookUpsAfter(idle-sinceLast) {
-				keys, entries = append(keys, *inner), append(entries, *e)
+				keys = append(keys, *inner)
+				entries = append(entries, *e)
 			}
-			due = min(due, firstLookUp+time.Duration(lookUpsAfter(idle))*nextLookUp-idle)
+			idleAtLookUp := firstLookUp + time.Duration(lookUpsAfter(idle))*nextLookUp
+			due = min(due, idleAtLookUp-idle)
 		}
-		switch {
-		case err != nil:
-		case fate == flowstate.Expire:
+		if err != nil {
+			continue
+		}
+		switch fate {
+		case flowstate.Expire:
 			err = t.remove(inner, e)
-		case fate == flowstate.Uncount:
+		case flowstate.Uncount:
 			err = t.uncount(inner, e)
 		}
 	}

@@ -35,7 +35,9 @@ var filterParents = map[ebpf.AttachType]uint32{
 
 func clsactOf(nic netlink.Link) netlink.Qdisc {
 	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{
-		LinkIndex: nic.Attrs().Index, Handle: netlink.MakeHandle(0xffff, 0), Parent: netlink.HANDLE_CLSACT,
+		LinkIndex: nic.Attrs().Index,
+		Handle:    netlink.MakeHandle(0xffff, 0),
+		Parent:    netlink.HANDLE_CLSACT,
 	}}
 }
 
@@ -133,10 +135,15 @@ func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.At
 	}
 	filter := &netlink.BpfFilter{
 		FilterAttrs: netlink.FilterAttrs{
-			LinkIndex: nic.Attrs().Index, Parent: filterParents[at], Handle: 1, Protocol: unix.ETH_P_ALL,
-			Priority: choosePriority(filters, filterParents[at]),
+			LinkIndex: nic.Attrs().Index,
+			Parent:    filterParents[at],
+			Handle:    1,
+			Protocol:  unix.ETH_P_ALL,
+			Priority:  choosePriority(filters, filterParents[at]),
 		},
-		Fd: p.FD(), Name: name, DirectAction: true,
+		Fd:           p.FD(),
+		Name:         name,
+		DirectAction: true,
 	}
 	if err := nl.FilterReplace(filter); err != nil {
 		if created {
