@@ -106,7 +106,9 @@ func TestInheritedSizeIsNotCrowded(t *testing.T) {
 	engine, err := r.NewEngine(dpr.Config{Services: r.config.Services, MaxFlows: sessions, Timeouts: dpr.Timeouts{UDPNew: time.Second}})
 	require.NoError(t, err)
 	defer engine.Close()
-	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{peer}))
+	peers := []dpr.Peer{peer}
+	require.NoError(t, engine.Control().SetPeers(peers))
+	require.NoError(t, r.setPeers(peers)) // with the ID that the engine has given
 	for i := range time.Duration(5) {
 		engine.Tick(time.Now().Add(i * time.Minute))
 	}
