@@ -25,7 +25,7 @@ Unless a scenario says otherwise, each host serves eight requests at a time, and
 
 const evaluationResults = `## Results
 
-Most scenarios with a target run five times, and the tables show the medians. The summary takes a ratio within each run first, so it can differ from the ratio of two medians. The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
+Most scenarios with a target run five times, and the tables show the medians. The summary takes a ratio within each run first, so it can differ from the ratio of two medians. The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. Only finished requests count, so overloaded hosts with DNS alone look faster and costlier than they are. Routers in user space have a cluster of their own, which idles on the same cores during the other runs. The scenarios are described below the tables.
 
 `
 

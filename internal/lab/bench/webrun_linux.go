@@ -41,12 +41,12 @@ func runWeb(ctx context.Context, o *options) error {
 		if err := studies[i].measure(ctx); err != nil {
 			return err
 		}
+		// A later study may fail, and must not take the earlier results with it.
+		if err := newEvaluation(studies[:i+1], o.short).save(o.json); err != nil {
+			return err
+		}
 	}
-	e := newEvaluation(studies, o.short)
-	if err := e.save(o.json); err != nil {
-		return err
-	}
-	return e.write(o.out)
+	return newEvaluation(studies, o.short).write(o.out)
 }
 
 // estimateDuration returns about how long the studies take to measure.
