@@ -147,14 +147,14 @@ func (p *spillover) spill(c lb.Choice, farther []locality, f lb.Flow) lb.Choice 
 	}
 	d := draws(^f.Conn) // other numbers than the policy has drawn
 	for _, peers := range farther {
-		best := lightest{host: -1}
+		best := lightest{host: noHost}
 		for _, i := range peers {
 			peer := &p.hosts[i]
 			if p.hosts[chosen].RoomBeforeSpillover(peer) == 0 && p.canServe(int(i), f) {
 				best.offer(int(i), peer, &d)
 			}
 		}
-		if best.host >= 0 {
+		if best.host != noHost {
 			return choiceFor(best.host, p.self)
 		}
 	}

@@ -332,7 +332,7 @@ func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) er
 			return nil
 		}
 		if !cadence.Sleep(ctx, drainPollInterval) {
-			return fmt.Errorf("%s still has connections: wait longer with --timeout, or stop it and break them; it stays drained", host)
+			return fmt.Errorf("%s still has or gets connections: wait longer with --timeout, or stop it and break them; its drain goes on", host)
 		}
 	}
 }

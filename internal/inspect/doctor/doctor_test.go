@@ -161,6 +161,15 @@ func TestSummarize(t *testing.T) {
 	}))
 }
 
+func TestDryRunWithUnhealthyHosts(t *testing.T) {
+	sound := dryRunHost{"a", status.DryRun{HasWaits: true, Waits: price.Waits{Seconds: 600, Conns: 100, Waited: 10}}}
+	overloaded := dryRunHost{"b", status.DryRun{HasWaits: true, Unhealthy: true, Waits: price.Waits{Seconds: 600, Conns: 100, Waited: 200}}}
+	dead := dryRunHost{"c", status.DryRun{HasWaits: true, Unhealthy: true, Waits: price.Waits{Seconds: 600}}}
+	require.Contains(t, judgeDryRun([]dryRunHost{sound, overloaded}), "would help")
+	require.Contains(t, judgeDryRun([]dryRunHost{sound, sound, dead}), "would not help")
+	require.Contains(t, judgeDryRun([]dryRunHost{dead, dead}), "nothing to compare")
+}
+
 func TestJudgeDryRun(t *testing.T) {
 	const ms = time.Millisecond
 	for name, tt := range map[string]struct {

@@ -55,6 +55,8 @@ func judgeDryRun(hosts []dryRunHost) string {
 		switch {
 		case !h.HasWaits:
 			return "no waits are measured for UDP, so compare the hosts' OPEN in \"carom status\""
+		case h.Unhealthy && h.Waits.Conns < minJudged:
+			continue // Its server is down, so waiting would bring it no clients.
 		case h.Waits.Conns < minJudged:
 			quiet = append(quiet, h.id)
 		default:
@@ -70,6 +72,9 @@ func judgeDryRun(hosts []dryRunHost) string {
 	}
 	if len(quiet) > 0 {
 		return fmt.Sprintf("too few clients to tell: %s, %s had fewer than %d connections: ask again when all hosts have had more", period, joinSome(quiet), minJudged)
+	}
+	if len(judged) < 2 {
+		return "fewer than two of its servers work, so there is nothing to compare"
 	}
 	return fmt.Sprintf("balancing would not help: %s, clients waited %s to %s, and no host's would clearly gain more than a redirect costs: ask again at the busiest time",
 		period, status.FormatWait(slices.Min(means)), status.FormatWait(slices.Max(means)))
