@@ -113,7 +113,7 @@ func (m *AR1) Observe(x float64, at time.Time) {
 	if m.samples > 0 {
 		m.covariance += share * (lastOffset*(x-m.mean) - m.covariance)
 		gap := at.Sub(m.last).Seconds()
-		m.period += (gap - m.period) / float64(min(m.samples, int(memory)))
+		m.period += (gap - m.period) / float64(min(m.samples, max(int(memory), 1)))
 	}
 	m.x = x
 	m.last = at

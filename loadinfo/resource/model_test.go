@@ -119,3 +119,14 @@ func TestAR1NeedsSamples(t *testing.T) {
 	require.True(t, math.IsNaN(deviation))
 	require.InDelta(t, 4, mean, 0)
 }
+
+func TestAR1WithLessMemoryThanASample(t *testing.T) {
+	m := &AR1{Memory: 0.5}
+	now := time.Now()
+	for i := range 10 {
+		now = now.Add(time.Second)
+		m.Observe(float64(i), now)
+	}
+	mean, _ := m.Forecast(now.Add(time.Second))
+	require.InDelta(t, 9, mean, 1)
+}
