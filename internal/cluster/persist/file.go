@@ -31,7 +31,7 @@ func (k *Keeper) restore() {
 	switch {
 	case err == nil:
 		for i := range saved.Groups {
-			saved.Groups[i].Guessed = false // or this router's first guesses, which are newer, would stay
+			saved.Groups[i].Provisional = false // or this router's provisional templates, which are newer, would stay
 		}
 		k.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
 	case !errors.Is(err, fs.ErrNotExist):

@@ -207,10 +207,10 @@ type templateGroup struct {
 }
 
 type templateGroupKey struct {
-	Service  string     `json:"service"`
-	Frontend netip.Addr `json:"frontend"`
-	Host     uint32     `json:"host"`
-	Guessed  bool       `json:"guessed,omitempty"`
+	Service     string     `json:"service"`
+	Frontend    netip.Addr `json:"frontend"`
+	Host        uint32     `json:"host"`
+	Provisional bool       `json:"guessed,omitempty"`
 }
 
 // groupTemplates encodes templates. ago is the time since they were listed.
@@ -239,7 +239,7 @@ func (k *Keeper) mergeTemplates(groups []templateGroup, ago time.Duration, isWan
 		}
 		for i, client := range g.Clients {
 			k.engine.MergeTemplate(&choice.Template{
-				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Guessed,
+				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Provisional,
 				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
 		}

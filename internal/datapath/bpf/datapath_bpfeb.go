@@ -90,10 +90,10 @@ type datapathFlow struct {
 	Path         uint8
 	Quic         uint8
 	IdLen        uint8
-	IdsShown     uint16
+	IdsShown     uint8
+	ResetEarlier uint8
 	IdTag        uint32
-	Datagrams    uint16
-	ResetEarlier uint16
+	Datagrams    uint32
 }
 
 type datapathFlowKey struct {

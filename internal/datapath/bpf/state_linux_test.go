@@ -123,7 +123,7 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 			k.run(t, k.progs.objects.Ingress, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
 			f.State, f.ClientSeq, f.LastSeen = tt.is, tt.clients, now
 			resetsEarlier := tt.flags == rstFlag && tt.is == flowOpening
-			f.ResetEarlier = map[bool]uint16{true: 1}[resetsEarlier]
+			f.ResetEarlier = map[bool]uint8{true: 1}[resetsEarlier]
 			f.ManySyns = map[bool]uint8{true: 1}[tt.clients != 100 || resetsEarlier]
 			if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 				f.Since = now
@@ -147,7 +147,7 @@ func repliesInHandshakes(t *testing.T, k *runner, s testAddrs) {
 		state        uint32
 		flags        dprtest.Flags
 		ack          uint32
-		resetEarlier uint16
+		resetEarlier uint8
 		seenReply    uint8
 	}{
 		"SYN-ACK":                   {flowOpening, synFlag | ackFlag, isn + 1, 0, 1},

@@ -296,9 +296,9 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 			return 1;
 		}
 		if (is_syn(p)) {
-			f->reset_earlier = 0;
 			f->many_syns |= f->client_seq != bpf_ntohl(p->tcp.seq);
 			f->client_seq = bpf_ntohl(p->tcp.seq);
+			f->reset_earlier = 0;
 			return 1;
 		}
 		/* The SYN may have been forged, on the ports of a connection that this host serves without a socket
@@ -1182,12 +1182,12 @@ static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 	if (!s && p->fragment == FRAG_FIRST)
 		return TC_ACT_SHOT;
 	/* A packet without a recorded arrival may have come through the tunnel's socket, and takes its service's
-	 * interface. But a client's later fragment may complete a datagram for any port, so a guess could take it
+	 * interface. But a client's later fragment may complete a datagram for any port, so that fallback could take it
 	 * past the firewall. */
 	if (s && !ifindex) {
-		const int is_guess_unsafe = is_from_client && p->fragment == FRAG_LATER;
+		const int is_fallback_unsafe = is_from_client && p->fragment == FRAG_LATER;
 
-		if (!is_guess_unsafe)
+		if (!is_fallback_unsafe)
 			ifindex = s->ifindex;
 	}
 	if (!s && p->fragment == FRAG_LATER)
@@ -1216,8 +1216,10 @@ static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct pack
 	if (!f || !f->peer)
 		return 1;
 	/* The client's ACK, which came just after this SYN, has sent the flow back to a peer that seemed silent. */
-	if (f->state == FLOW_OPEN && f->client_seq != bpf_ntohl(p->tcp.seq))
-		return 0;
+	if (f->state == FLOW_OPEN) {
+		if (f->reset_earlier || f->client_seq != bpf_ntohl(p->tcp.seq))
+			return 0;
+	}
 	if (f->state != FLOW_CLOSING)
 		add_live_flows(f->counter, -1);
 	add_open_flows(f->counter, -1);

@@ -82,9 +82,9 @@ enum flow_state {
 /* See flowstate.SessionDatagrams. No rule needs a higher count of datagrams. */
 #define SESSION_DATAGRAMS 3
 
-/* An offloaded flow and the host that serves it. */
+/* An offloaded flow and the host that serves it. If a field changes its name or size, an upgrade loses its value. */
 struct flow {
-	__u32 client_seq; /* sequence number of the client's latest SYN */
+	__u32 client_seq; /* sequence number of the client's latest SYN during the handshake */
 	__u32 last_seen;  /* tick of its last packet */
 	__u32 since;      /* tick at which it began, or closed */
 	__u32 peer;       /* slot in peers; 0 is this host */
@@ -94,12 +94,12 @@ struct flow {
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
 	__u8 many_syns;   /* another SYN or connection has had these ports, so client_seq may be a forger's */
 	__u8 path;       /* index in completed of struct counter */
-	__u8 quic;        /* the fields below are in use; see quic.h */
+	__u8 quic;        /* id_len, ids_shown and id_tag are in use; see quic.h */
 	__u8 id_len;      /* of its connection IDs; 0 if unknown */
-	__u16 ids_shown;  /* how many packets have gone to the engine in the tick last_seen */
+	__u8 ids_shown;   /* how many packets have gone to the engine in the tick last_seen */
+	__u8 reset_earlier; /* TCP: since its latest SYN, the client has reset an earlier connection, or is about to */
 	__u32 id_tag;     /* stands for the last ID that the engine has seen */
-	__u16 datagrams;  /* UDP: how many have passed, up to SESSION_DATAGRAMS */
-	__u16 reset_earlier; /* TCP: since its latest SYN, the client has reset an earlier connection, or is about to */
+	__u32 datagrams;  /* UDP: how many have passed, up to SESSION_DATAGRAMS */
 };
 
 struct {

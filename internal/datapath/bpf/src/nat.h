@@ -383,7 +383,7 @@ static __always_inline int nat_is_full(struct nat_summary *sum, struct packet *p
 }
 
 /* nat_create adds an entry for a new flow. If the inner tuple is taken, it changes the client port to one
- * that cannot be guessed (RFC 6056, section 3.3.1). It returns 0 if there is no room. */
+ * that cannot be predicted (RFC 6056, section 3.3.1). It returns 0 if there is no room. */
 static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struct packet *p, struct nat_summary *sum,
 						    struct flow_key *inner, struct service *s)
 {
