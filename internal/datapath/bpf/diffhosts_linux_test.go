@@ -320,7 +320,10 @@ func (h bpfHost) reinject(t *testing.T, b []byte) {
 		h.sent = append(h.sent, output{toNetwork, b})
 		return
 	}
-	h.diff.setAge(time.Second)
+	// The heartbeat is also the programs' clock. Going back by a whole wraparound of the 32-bit ticks leaves that
+	// clock as it is, and makes the heartbeat stale however far a history is ahead of the kernel's time.
+	const wraparound = uint64(tick) << 32
+	h.diff.router.shared.Heartbeat -= wraparound
 	defer h.diff.Heartbeat()
 	verdict, out := h.diff.run(t, h.diff.progs.objects.Ingress, b)
 	if !strings.Contains(verdict, "captured") { // from_engine drops it

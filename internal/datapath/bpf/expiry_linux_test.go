@@ -30,7 +30,7 @@ func TestRandomSegmentsLeaveNothing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s := newDiffHost(t, 0)
-			s.router.origin = s.router.now()
+			s.router.origin = uint64(s.router.ticks()) * uint64(tick) // each run rounds its times to ticks alike
 			for seed := range skip.Size[uint64](1, 3) {
 				synctest.Test(t, func(t *testing.T) {
 					s.router.start = time.Now() // from here on, only the history moves the router's clock
@@ -55,7 +55,8 @@ type segmentHistory struct {
 	start   uint32 // the tick at which the history began
 	clients map[netip.Addr]*segmentClient
 	claims  map[dpr.FlowKey]bool
-	watches int // how often the host was seen to watch a handshake of its own
+
+	supervised int // how often the host was seen to supervise a handshake of its own
 }
 
 // A segmentClient has one flow, and an address of its own.
@@ -98,7 +99,7 @@ func (h *segmentHistory) play() {
 	for range forgers {
 		frontend := oneOf(h.dice, oneOf(h.dice, own, own, peerAddrs(l2Peer))...)
 		c := h.addClient(frontend, oneOf(h.dice, 0, l2Peer, tunnelPeer, tunnelAndBackPeer))
-		syns := h.dice.IntN(4) // a repeated SYN makes the host watch its peer, and then itself
+		syns := h.dice.IntN(4) // a repeated SYN makes the host supervise its peer, and then itself
 		at := 0
 		for i := range syns + h.dice.IntN(4) {
 			segment := dprtest.Options{Flags: syn, Seq: isn}
@@ -125,7 +126,7 @@ func (h *segmentHistory) play() {
 			}
 		}
 	}
-	require.Positive(h.t, h.watches)
+	require.Positive(h.t, h.supervised)
 	require.Equal(h.t, map[*segmentClient]bool{accepted: true}, h.listKnown())
 
 	accepted.isAccepted = false // its socket goes without a packet
@@ -195,7 +196,7 @@ func (h *segmentHistory) listKnown() map[*segmentClient]bool {
 	}
 	for _, f := range h.host.diff.flows.all() {
 		if f.Peer == 0 {
-			h.watches++
+			h.supervised++
 		}
 	}
 	return known
@@ -221,7 +222,7 @@ func (h *segmentHistory) SocketStates(inner []dpr.FlowKey) (states []flowstate.S
 
 func (h *segmentHistory) Claim(f dpr.FlowRecord) bool {
 	if f.Inner == f.FlowKey {
-		h.watches++
+		h.supervised++
 	}
 	h.claims[f.FlowKey] = true
 	return true
