@@ -62,11 +62,13 @@ func tail(b []byte) uint64 {
 	shift := 0
 	if len(b) >= 4 {
 		v = uint64(binary.LittleEndian.Uint32(b))
-		b, shift = b[4:], 32
+		b = b[4:]
+		shift = 32
 	}
 	if len(b) >= 2 {
 		v |= uint64(binary.LittleEndian.Uint16(b)) << shift
-		b, shift = b[2:], shift+16
+		b = b[2:]
+		shift += 16
 	}
 	if len(b) > 0 {
 		v |= uint64(b[0]) << shift

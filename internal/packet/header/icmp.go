@@ -42,7 +42,8 @@ type ICMPFields struct {
 // checksum is 0; see [PutChecksum].
 func PutICMP(b []byte, f *ICMPFields) {
 	h := ICMP(b[:ICMPLen])
-	h[0], h[1] = f.Type, f.Code
+	h[0] = f.Type
+	h[1] = f.Code
 	h.SetChecksum(0)
 	be.PutUint32(h[4:], f.Rest)
 }

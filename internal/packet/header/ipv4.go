@@ -114,7 +114,8 @@ func PutIPv4(b []byte, f *IPv4Fields) {
 	h.SetTotalLen(f.TotalLen)
 	h.SetID(f.ID)
 	h.SetFragment(f.DF, f.More, f.FragOffset)
-	h[8], h[9] = f.TTL, f.Protocol
+	h[8] = f.TTL
+	h[9] = f.Protocol
 	copy(h[12:], f.Src[12:])
 	copy(h[16:], f.Dst[12:])
 	h.ComputeChecksum()

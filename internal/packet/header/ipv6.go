@@ -45,7 +45,8 @@ func PutIPv6(b []byte, f *IPv6Fields) {
 	h := IPv6(b[:IPv6Len])
 	be.PutUint32(h, 6<<28|uint32(f.TOS)<<20|f.FlowLabel&0xfffff)
 	h.SetPayloadLen(f.PayloadLen)
-	h[6], h[7] = f.NextHeader, f.HopLimit
+	h[6] = f.NextHeader
+	h[7] = f.HopLimit
 	copy(h[8:], f.Src[:])
 	copy(h[24:], f.Dst[:])
 }
@@ -53,7 +54,8 @@ func PutIPv6(b []byte, f *IPv6Fields) {
 // PutIPv6Fragment writes a fragment header of eight bytes to the front of b;
 // offset is in bytes, a multiple of eight.
 func PutIPv6Fragment(b []byte, nextHeader uint8, offset int, more bool, id uint32) {
-	b[0], b[1] = nextHeader, 0
+	b[0] = nextHeader
+	b[1] = 0
 	word := uint16(offset)
 	if more {
 		word |= 1

@@ -84,12 +84,15 @@ func SetMSS(h TCP, offset int, value uint16) {
 // payload is what followed them. A wrong checksum stays wrong. partial is as for ClampMSS.
 func (p *Packet) CutPayload(b, payload []byte, partial bool) int {
 	was := uint16(p.Len - int(p.L4))
-	p.Len, p.PayloadLen = p.Len-p.PayloadLen, 0
-	h, is := TCP(b[p.L4:p.Len]), uint16(p.Len-int(p.L4))
+	p.Len -= p.PayloadLen
+	p.PayloadLen = 0
+	h := TCP(b[p.L4:p.Len])
+	is := uint16(p.Len - int(p.L4))
 	if partial {
 		h.SetChecksum(^checksum.Update16(^h.Checksum(), was, is))
 	} else {
-		h.SetChecksum(checksum.Update16(h.Checksum(), checksum.Fold(checksum.Sum(payload, uint32(was))), is))
+		removed := checksum.Fold(checksum.Sum(payload, uint32(was)))
+		h.SetChecksum(checksum.Update16(h.Checksum(), removed, is))
 	}
 	if p.Version == 6 {
 		IPv6(b).SetPayloadLen(p.Len - IPv6Len)

@@ -33,7 +33,8 @@ func (p *Packet) parse(b []byte, l lenience) Reason {
 	if len(b) == 0 {
 		return Short
 	}
-	switch p.Version = b[0] >> 4; p.Version {
+	p.Version = b[0] >> 4
+	switch p.Version {
 	case 4:
 		return p.parseIPv4(b, l)
 	case 6:
@@ -69,14 +70,18 @@ func (p *Packet) parseIPv4(b []byte, l lenience) Reason {
 	mapV4(&p.Src, b[12:16])
 	mapV4(&p.Dst, b[16:20])
 	p.Len = length
-	p.TOS, p.HopLimit = b[1], b[8]
-	p.Proto, p.FragProto = b[9], b[9]
+	p.TOS = b[1]
+	p.HopLimit = b[8]
+	p.Proto = b[9]
+	p.FragProto = b[9]
 	p.FragID = uint32(h.ID())
 	p.L4 = uint16(headerLen)
 	word := be.Uint16(b[6:])
 	p.DF = word&ipv4DF != 0
 	if word&(ipv4MF|ipv4OffsetMask) != 0 {
-		p.Fragment, p.More, p.FragOffset = true, word&ipv4MF != 0, word&ipv4OffsetMask*8
+		p.Fragment = true
+		p.More = word&ipv4MF != 0
+		p.FragOffset = (word & ipv4OffsetMask) * 8
 		return p.parseFragment(b, l)
 	}
 	return p.parseTransport(b, l)
@@ -126,7 +131,8 @@ func (p *Packet) parseIPv6(b []byte, l lenience) Reason {
 		return MappedAddr
 	}
 	p.Len = length
-	p.TOS, p.HopLimit = h.TOS(), h.HopLimit()
+	p.TOS = h.TOS()
+	p.HopLimit = h.HopLimit()
 	p.Proto = h.NextHeader()
 	p.L4 = IPv6Len
 	p.DF = true
@@ -176,7 +182,8 @@ func (p *Packet) readExtension(b []byte) int {
 		return 8 + int(b[1])*4 // RFC 4302, section 2.2: in words, less two
 	case ProtoFragment:
 		word := be.Uint16(b[2:])
-		p.FragOffset, p.More = word&^7, word&1 != 0
+		p.FragOffset = word &^ 7
+		p.More = word&1 != 0
 		p.Fragment = p.More || p.FragOffset > 0
 		p.FragID = be.Uint32(b[4:])
 		return IPv6FragmentLen
@@ -203,7 +210,8 @@ func (p *Packet) cutOff(l lenience) Reason {
 
 // parseFragment checks a fragment whose payload starts at p.L4.
 func (p *Packet) parseFragment(b []byte, l lenience) Reason {
-	n, offset := p.Len-int(p.L4), int(p.FragOffset)
+	n := p.Len - int(p.L4)
+	offset := int(p.FragOffset)
 	// The reassembled packet must fit the 16-bit length. In IPv4 this includes the header,
 	// in IPv6 only what follows the fixed header.
 	end := offset + n + int(p.L4)
@@ -272,7 +280,8 @@ func (p *Packet) parseTCP(l4 []byte, l lenience) Reason {
 		}
 	}
 	p.SrcPort, p.DstPort = h.SrcPort(), h.DstPort()
-	p.Seq, p.Ack = h.Seq(), h.Ack()
+	p.Seq = h.Seq()
+	p.Ack = h.Ack()
 	p.TCPFlags = h.Flags()
 	p.PayloadLen = len(l4) - n
 	return OK
@@ -291,7 +300,8 @@ func (p *Packet) parseCutPorts(l4 []byte) Reason {
 		p.Seq = be.Uint32(l4[4:])
 	}
 	if len(l4) >= 14 {
-		p.Ack, p.TCPFlags = be.Uint32(l4[8:]), l4[13]
+		p.Ack = be.Uint32(l4[8:])
+		p.TCPFlags = l4[13]
 	}
 	return OK
 }
@@ -325,10 +335,12 @@ func (p *Packet) parseICMP(l4 []byte, l lenience) Reason {
 		if l != quoted || len(l4) < 2 {
 			return p.cutOff(l)
 		}
-		p.ICMPType, p.ICMPCode = l4[0], l4[1]
+		p.ICMPType = l4[0]
+		p.ICMPCode = l4[1]
 		return OK
 	}
-	p.ICMPType, p.ICMPCode = l4[0], l4[1]
+	p.ICMPType = l4[0]
+	p.ICMPCode = l4[1]
 	p.PayloadLen = len(l4) - ICMPLen
 	return OK
 }

@@ -35,7 +35,9 @@ func (p *Packet) Rewrite(b []byte, to *PackedTuple, partial bool) bool {
 		RewriteTCP(b, int(p.L4), to, partial)
 	default:
 		udp := UDP(b[p.L4:])
-		sum := updateSum(udp.Checksum(), rewriteAddrs(b, &to.Src, &to.Dst), replacePorts(udp, to.SrcPort, to.DstPort), partial)
+		addrs := rewriteAddrs(b, &to.Src, &to.Dst)
+		ports := replacePorts(udp, to.SrcPort, to.DstPort)
+		sum := updateSum(udp.Checksum(), addrs, ports, partial)
 		if partial {
 			udp.SetChecksum(sum)
 		} else if udp.Checksum() != 0 { // a datagram without a checksum stays so (RFC 768)
@@ -47,13 +49,15 @@ func (p *Packet) Rewrite(b []byte, to *PackedTuple, partial bool) bool {
 
 // RewriteTCP is [Packet.Rewrite] for a segment whose TCP header is known to be at the offset l4.
 func RewriteTCP(b []byte, l4 int, to *PackedTuple, partial bool) {
-	addrs, tcp := rewriteAddrs(b, &to.Src, &to.Dst), (*[TCPLen]byte)(b[l4:])
+	addrs := rewriteAddrs(b, &to.Src, &to.Dst)
+	tcp := (*[TCPLen]byte)(b[l4:])
 	be.PutUint16(tcp[16:], updateSum(be.Uint16(tcp[16:]), addrs, replacePorts(tcp[:], to.SrcPort, to.DstPort), partial))
 }
 
 // replacePorts replaces the ports of a transport header.
 func replacePorts(l4 []byte, src, dst uint16) change {
-	was, is := ^be.Uint32(l4), uint32(src)<<16|uint32(dst)
+	was := ^be.Uint32(l4)
+	is := uint32(src)<<16 | uint32(dst)
 	be.PutUint32(l4, is)
 	return change(was) + change(is)
 }
@@ -62,7 +66,8 @@ func replacePorts(l4 []byte, src, dst uint16) change {
 func updateSum(sum uint16, pseudo, rest change, partial bool) uint16 {
 	var invert uint16
 	if partial {
-		invert, rest = 0xffff, 0
+		invert = 0xffff
+		rest = 0
 	}
 	return (pseudo + rest).apply(sum^invert) ^ invert
 }
@@ -92,14 +97,17 @@ func (p *Packet) rewriteError(b []byte, to *PackedTuple, partial bool) bool {
 	if dst == AddrWords(&quote.Src) {
 		dst = AddrWords(&p.Dst)
 	}
-	pseudo, quoted := rewriteAddrs(b, &src, &dst), rewriteAddrs(message.Body(), &to.Dst, &to.Src)
+	pseudo := rewriteAddrs(b, &src, &dst)
+	quoted := rewriteAddrs(message.Body(), &to.Dst, &to.Src)
 	if p.Version == 4 { // ICMP has no pseudo-header, and the quoted header's checksum makes up for its addresses
-		pseudo, quoted = 0, 0
+		pseudo = 0
+		quoted = 0
 	}
 	if !partial {
 		pseudo += quoted
 	}
-	message.SetChecksum(updateSum(message.Checksum(), pseudo, replacePorts(message.Body()[quote.L4:], to.DstPort, to.SrcPort), partial))
+	ports := replacePorts(message.Body()[quote.L4:], to.DstPort, to.SrcPort)
+	message.SetChecksum(updateSum(message.Checksum(), pseudo, ports, partial))
 	return true
 }
 
