@@ -102,10 +102,11 @@ func setDefault[T ~int | ~int64](field *T, def T) {
 func validateSeed(seed string) error {
 	host, port, err := net.SplitHostPort(seed)
 	n, notNumeric := strconv.Atoi(port)
+	isOutOfRange := notNumeric == nil && (n < 1 || n > math.MaxUint16)
 	switch {
 	case err != nil || host == "" || port == "" || strings.ContainsFunc(seed, unicode.IsSpace):
 		return errors.New("give host:port, with an address or a name and the port of its gossip")
-	case notNumeric == nil && (n < 1 || n > math.MaxUint16):
+	case isOutOfRange:
 		return fmt.Errorf("port %d: give one from 1 to %d", n, math.MaxUint16)
 	}
 	if a, err := netip.ParseAddr(host); err == nil && !isUnicast(a) {

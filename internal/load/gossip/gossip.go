@@ -191,7 +191,8 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.Name = g.name
 	c.Transport = t
 	c.Keyring = g.keyring
-	c.BindPort, c.AdvertisePort = int(g.cfg.Advertise.Port()), int(g.cfg.Advertise.Port())
+	c.BindPort = int(g.cfg.Advertise.Port())
+	c.AdvertisePort = int(g.cfg.Advertise.Port())
 	c.ProtocolVersion = protocol
 	c.EnableCompression = false // reports hardly compress
 	c.GossipInterval = g.cfg.Interval
@@ -203,7 +204,9 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - trailerLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
 	d := &delegate{g, t.ctx}
-	c.Delegate, c.Events, c.Alive = d, d, d
+	c.Delegate = d
+	c.Events = d
+	c.Alive = d
 	return c
 }
 

@@ -18,8 +18,13 @@ func Open(host reports.TransportConfig, cfg Config) (reports.Transport, error) {
 	if err != nil {
 		return nil, errors.Join(err, listener.Close())
 	}
-	cfg.Table, cfg.Conn, cfg.Listener, cfg.Keys, cfg.Logger = host.Table, conn, listener, host.Keys, host.Logger
-	cfg.Period, cfg.Seeds = host.Period, host.Peers
+	cfg.Table = host.Table
+	cfg.Conn = conn
+	cfg.Listener = listener
+	cfg.Keys = host.Keys
+	cfg.Logger = host.Logger
+	cfg.Period = host.Period
+	cfg.Seeds = host.Peers
 	g, err := New(cfg)
 	if err != nil {
 		return nil, errors.Join(err, conn.Close(), listener.Close())

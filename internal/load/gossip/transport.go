@@ -52,12 +52,16 @@ const receiveQueue = 1024
 
 func newTransport(ctx context.Context, g *Gossip, broken func(error)) *transport {
 	t := &transport{
-		cfg: &g.cfg, budget: g.budget, updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: broken,
-		packets:  make(chan *memberlist.Packet, receiveQueue),
-		streams:  make(chan net.Conn),
-		listener: connlimit.Listener(keygate.Listener(ctx, g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
-		secrets:  g.loadSecrets,
-		maxHosts: g.cfg.Table.MaxHosts(),
+		cfg:           &g.cfg,
+		budget:        g.budget,
+		updateStats:   g.updateStats,
+		recordRefusal: g.recordRefusal,
+		onBroken:      broken,
+		packets:       make(chan *memberlist.Packet, receiveQueue),
+		streams:       make(chan net.Conn),
+		listener:      connlimit.Listener(keygate.Listener(ctx, g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
+		secrets:       g.loadSecrets,
+		maxHosts:      g.cfg.Table.MaxHosts(),
 
 		trailerKeys: g.loadTrailerKeys,
 		sealer:      newSealer(),

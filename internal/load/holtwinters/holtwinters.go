@@ -20,9 +20,10 @@ func Learn(values []float64, day int) (best Smoothing) {
 		for _, daily := range []float64{0.02, 0.05, 0.1, 0.2, 0.3} {
 			for _, weekly := range []float64{0.02, 0.05, 0.1, 0.2, 0.3, 0.5} {
 				for _, err := range []float64{0, 0.4, 0.6, 0.8, 0.9} {
-					s := Smoothing{level, daily, weekly, err}
+					s := Smoothing{Level: level, Day: daily, Week: weekly, Error: err}
 					if e := s.sumErrors(values, day); e < least {
-						least, best = e, s
+						least = e
+						best = s
 					}
 				}
 			}
@@ -53,7 +54,9 @@ func (s Smoothing) sumErrors(values []float64, day int) (sum float64) {
 	for pass := range 2 {
 		st.err = 0
 		for i, v := range values {
-			if left := len(values) - i; pass == 1 && left <= 14*day && left%day == 0 {
+			left := len(values) - i
+			beginsRecentDay := left <= 14*day && left%day == 0
+			if pass == 1 && beginsRecentDay {
 				for k, v := range values[i : i+day] {
 					if !math.IsNaN(v) {
 						sum += math.Abs(v - st.predict(s, i, k))
@@ -76,7 +79,8 @@ func newState(values []float64, day int) *state {
 	sum, n := 0.0, 0.0
 	for _, v := range values {
 		if !math.IsNaN(v) {
-			sum, n = sum+v, n+1
+			sum += v
+			n++
 		}
 	}
 	return &state{level: sum / max(n, 1), day: make([]float64, day), week: make([]float64, 7*day)}
@@ -84,7 +88,8 @@ func newState(values []float64, day int) *state {
 
 // update adds value number i.
 func (st *state) update(s Smoothing, i int, value float64) {
-	day, week := &st.day[i%len(st.day)], &st.week[i%len(st.week)]
+	day := &st.day[i%len(st.day)]
+	week := &st.week[i%len(st.week)]
 	expected := st.err * s.Error
 	if math.IsNaN(value) {
 		st.err = expected
@@ -99,5 +104,6 @@ func (st *state) update(s Smoothing, i int, value float64) {
 
 // predict returns the forecast of value number i+k before value number i is added.
 func (st *state) predict(s Smoothing, i, k int) float64 {
-	return st.level + st.day[(i+k)%len(st.day)] + st.week[(i+k)%len(st.week)] + st.err*math.Pow(s.Error, float64(k+1))
+	seasonal := st.level + st.day[(i+k)%len(st.day)] + st.week[(i+k)%len(st.week)]
+	return seasonal + st.err*math.Pow(s.Error, float64(k+1))
 }

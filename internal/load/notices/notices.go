@@ -32,7 +32,7 @@ type Datapath interface {
 type ServiceConfig struct {
 	Name  string
 	Proto dpr.Proto
-	Load  func() int // see node.Service
+	Load  func() int // if set, it replaces the count of waiting connections
 }
 
 // A Notifier works mostly on the goroutines of others: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
@@ -51,8 +51,15 @@ type Notifier struct {
 
 // New returns a Notifier without peers and services. It sets the functions of cfg itself.
 func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, datapath Datapath) *Notifier {
-	t := &Notifier{engine: engine.Control(), tunnel: tunnel, datapath: datapath, sampler: newSampler(datapath.CountWaiting)}
-	cfg.Send, cfg.Poll, cfg.ArmNotify = t.send, tunnel.PollControl, t.armNotify
+	t := &Notifier{
+		engine:   engine.Control(),
+		tunnel:   tunnel,
+		datapath: datapath,
+		sampler:  newSampler(datapath.CountWaiting),
+	}
+	cfg.Send = t.send
+	cfg.Poll = tunnel.PollControl
+	cfg.ArmNotify = t.armNotify
 	t.Notices = reports.NewNotices(cfg)
 	t.retry = time.NewTimer(math.MaxInt64)
 	t.retry.Stop()
@@ -72,12 +79,14 @@ func (t *Notifier) SetPeers(peers []dpr.Peer) {
 
 // SetServices replaces the services whose counts peers may watch.
 func (t *Notifier) SetServices(services []ServiceConfig) {
-	counts, queues := make(map[string]reports.Counts), make(map[string]queue)
+	counts := make(map[string]reports.Counts)
+	queues := make(map[string]queue)
 	for _, s := range services {
 		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
 		if s.Proto == dpr.TCP || s.Load != nil {
 			q := queue{conns: c.Conns, load: s.Load, length: t.sampler.lengthOf(s.Name)}
-			queues[s.Name], c.Waiting = q, lb.GaugeOf(&q.length.Int32)
+			queues[s.Name] = q
+			c.Waiting = lb.GaugeOf(&q.length.Int32)
 		}
 		counts[s.Name] = c
 	}

@@ -15,7 +15,8 @@ import (
 
 const (
 	// The times between two samples by the timer.
-	fastInterval, slowInterval = 20 * time.Millisecond, 500 * time.Millisecond
+	fastInterval = 20 * time.Millisecond
+	slowInterval = 500 * time.Millisecond
 	// demandLasts is longer than the time between two watches.
 	demandLasts = 2 * time.Second
 	// On average, the pause after a sample is at least sampleBackoff times as long as the sample took.
@@ -55,13 +56,14 @@ type sampler struct {
 	surveyDue *time.Timer // for the next call of survey
 
 	epoch     time.Time    // the zero of all times below
-	busyUntil atomic.Int64 // see demand
+	busyUntil atomic.Int64 // until then, a policy is assumed to read the queues
 	seesConns atomic.Bool  // sample is called when a connection begins or ends
 
 	mu                 sync.Mutex
 	needsTimer, isFast bool
 	counts             map[string]int
-	cost, earliest     time.Duration // of the last sample, and for the next one
+	cost               time.Duration // how long the last sample took
+	earliest           time.Duration // when the next sample may be taken
 	isSurveying        bool          // surveyDue is running
 	lastClientAt       time.Duration // when a queue last had a connection
 }
@@ -139,7 +141,9 @@ func (s *sampler) chargeSample(began time.Duration) {
 
 // demand records that a policy reads the queues. It does not block.
 func (s *sampler) demand() {
-	if now := time.Since(s.epoch); s.busyUntil.Swap(int64(now+demandLasts)) <= int64(now) {
+	now := time.Since(s.epoch)
+	wasBusyUntil := s.busyUntil.Swap(int64(now + demandLasts))
+	if wasBusyUntil <= int64(now) {
 		s.due.Reset(0)
 	}
 }
@@ -149,7 +153,8 @@ func (s *sampler) demand() {
 func (s *sampler) sample(isDue bool) (changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now, wasFast := time.Since(s.epoch), s.isFast
+	now := time.Since(s.epoch)
+	wasFast := s.isFast
 	if now >= s.earliest {
 		var followConns bool
 		changed, followConns = s.readLengths(now)
@@ -159,8 +164,9 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 		s.needsTimer = true // to make up for this sample
 	}
 	s.isFast = s.needsTimer && int64(now) < s.busyUntil.Load()
+	needsRearming := isDue || !wasFast
 	switch {
-	case s.isFast && (isDue || !wasFast):
+	case s.isFast && needsRearming:
 		s.due.Reset(max(fastInterval, s.earliest-now))
 	case isDue:
 		s.due.Reset(cadence.Wait(time.Now(), slowInterval))
@@ -182,7 +188,8 @@ func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 	for service, q := range *s.queues.Load() {
 		conns := int(q.conns.Load())
 		n := min(s.counts[service], conns) // nftables counts forged segments, too
-		followConns = followConns && q.load == nil && conns-n <= n/4+2
+		fewAreIdle := conns-n <= n/4+2
+		followConns = followConns && q.load == nil && fewAreIdle
 		if q.load != nil {
 			n = q.load()
 		}
@@ -190,7 +197,9 @@ func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 		if conns > 0 || length > 0 {
 			s.noteClient(now)
 		}
-		changed = q.length.Swap(length) != length || changed
+		if q.length.Swap(length) != length {
+			changed = true
+		}
 	}
 	return changed, followConns
 }

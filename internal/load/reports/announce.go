@@ -65,7 +65,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 	var earliest time.Time // of the next poll
 	var refilled time.Time // when burst was last set to urgentBurst
 	burst := 0
-	due, pollInterval := time.Now(), time.Duration(0)
+	due := time.Now()
+	pollInterval := time.Duration(0)
 	for {
 		select {
 		case <-ctx.Done():
@@ -73,7 +74,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			return
 		case <-t.announceNow:
 			if time.Since(refilled) >= lastSent.Period {
-				burst, refilled = urgentBurst, time.Now()
+				burst = urgentBurst
+				refilled = time.Now()
 			}
 			if burst > 0 {
 				burst--
@@ -99,9 +101,11 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {
 				pollInterval = 0
 			}
-			pollInterval, previous = max(pollInterval, minInterval), next
+			pollInterval = max(pollInterval, minInterval)
+			previous = next
 			now = time.Now()
-			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, pollInterval), minInterval)))
+			untilPoll := max(cadence.Wait(now, pollInterval), minInterval)
+			wake.Reset(min(due.Sub(now), untilPoll))
 		}
 	}
 }
@@ -115,7 +119,8 @@ func isSmallChange(next, prev ServiceReport) bool {
 // sendFinalReport tells peers to send no new connections here.
 func (t *Table) sendFinalReport(send func(r *Report)) {
 	if r, ok := t.Report(time.Now()); ok {
-		r.State, r.Final = Draining, true
+		r.State = Draining
+		r.Final = true
 		send(&r)
 	}
 }
@@ -123,9 +128,10 @@ func (t *Table) sendFinalReport(send func(r *Report)) {
 // isLargeChange reports whether peers should learn of the change from prev to next before the next regular
 // report.
 func isLargeChange(prev *Report, next Report) bool {
-	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Final != prev.Final ||
-		next.Weight != prev.Weight || next.Node != prev.Node ||
-		!slices.Equal(next.Frontends, prev.Frontends) || len(next.Services) != len(prev.Services) {
+	sameRouter := next.ID == prev.ID && next.Incarnation == prev.Incarnation && next.Node == prev.Node
+	sameState := next.State == prev.State && next.Final == prev.Final && next.Weight == prev.Weight
+	sameOffer := slices.Equal(next.Frontends, prev.Frontends) && len(next.Services) == len(prev.Services)
+	if !sameRouter || !sameState || !sameOffer {
 		return true
 	}
 	for i, s := range next.Services {

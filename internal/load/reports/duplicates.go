@@ -27,7 +27,8 @@ func (r *idConflicts) recordClaim(now time.Time) {
 // recordReport records a report of the host itself. The margin allows for errors in the times of relayed ones.
 func (r *idConflicts) recordReport(now time.Time, margin time.Duration) {
 	if !r.claimedAt.IsZero() && age(r.claimedAt, now) >= margin {
-		r.claimedAt, r.duplicateSeenAt = time.Time{}, now
+		r.claimedAt = time.Time{}
+		r.duplicateSeenAt = now
 	}
 }
 

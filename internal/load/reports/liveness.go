@@ -96,7 +96,9 @@ func (r *record) liveness(now time.Time) State {
 	silent := age(r.lastReport, now)
 	stale := silent >= r.timeouts.stale
 	switch {
-	case !r.markedDownAt.IsZero(), silent >= r.timeouts.down, r.timeouts.inHoldDown && (r.rejoined || stale):
+	case !r.markedDownAt.IsZero(), silent >= r.timeouts.down:
+		return Down
+	case r.timeouts.inHoldDown && (r.rejoined || stale):
 		return Down
 	case r.timeouts.inHoldDown:
 		return Joining
@@ -110,7 +112,8 @@ func (r *record) liveness(now time.Time) State {
 // no other host is left, hosts in hold-down are up. If there are none of those either, hosts that are down
 // are only stale: they may be dead, but they are the last resort.
 func (t *Table) serviceState(c livenessCounts, rec *record, now time.Time) State {
-	liveness, reported := rec.liveness(now), rec.report.State
+	liveness := rec.liveness(now)
+	reported := rec.report.State
 	switch {
 	case liveness == Joining && c.isEmpty(), liveness == Up:
 		return reported

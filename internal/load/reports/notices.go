@@ -121,16 +121,20 @@ type Counts struct{ Conns, Waiting lb.Gauge }
 func (n *Notices) SetServices(services map[string]Counts) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	watching, published := map[ServiceID]*watchList{}, map[ServiceID]*publication{}
+	watching := map[ServiceID]*watchList{}
+	published := map[ServiceID]*publication{}
 	for name, counts := range services {
 		id := HashService(name)
-		watching[id], published[id] = n.watching[id], n.published[id]
+		watching[id] = n.watching[id]
+		published[id] = n.published[id]
 		if published[id] == nil {
-			watching[id], published[id] = &watchList{Notices: n, service: id}, &publication{service: id}
+			watching[id] = &watchList{Notices: n, service: id}
+			published[id] = &publication{service: id}
 		}
 		published[id].Counts = counts
 	}
-	n.watching, n.published = watching, published
+	n.watching = watching
+	n.published = published
 }
 
 // Stats returns the counts so far.
@@ -164,7 +168,8 @@ func (n *Notices) Receive(from string, data []byte) (notify bool) {
 
 // enqueue adds a message to those that flush sends. The caller holds mu.
 func (n *Notices) enqueue(to string, m notice) {
-	m.from, m.to = n.self, HashHost(to)
+	m.from = n.self
+	m.to = HashHost(to)
 	start := len(n.buf)
 	n.buf = m.appendTo(n.buf, n.keys.Load())
 	n.out = append(n.out, Message{To: to, Data: n.buf[start:], Deferrable: m.kind == kindNotice})
@@ -174,5 +179,6 @@ func (n *Notices) flush() {
 	if len(n.out) > 0 {
 		n.cfg.Send(n.out)
 	}
-	n.out, n.buf = n.out[:0], n.buf[:0]
+	n.out = n.out[:0]
+	n.buf = n.buf[:0]
 }

@@ -70,8 +70,14 @@ func parseNotice(b []byte, keys *Keyring) (notice, error) {
 	}
 	be := binary.BigEndian
 	return notice{
-		kind: b[3], from: HostHash(be.Uint32(b[4:])), to: HostHash(be.Uint32(b[8:])), service: ServiceID(be.Uint32(b[12:])),
-		incarnation: be.Uint64(b[16:]), watchTime: be.Uint64(b[24:]), seq: be.Uint64(b[32:]),
-		conns: be.Uint32(b[40:]), waiting: be.Uint32(b[44:]),
+		kind:        b[3],
+		from:        HostHash(be.Uint32(b[4:])),
+		to:          HostHash(be.Uint32(b[8:])),
+		service:     ServiceID(be.Uint32(b[12:])),
+		incarnation: be.Uint64(b[16:]),
+		watchTime:   be.Uint64(b[24:]),
+		seq:         be.Uint64(b[32:]),
+		conns:       be.Uint32(b[40:]),
+		waiting:     be.Uint32(b[44:]),
 	}, nil
 }

@@ -27,17 +27,21 @@ type watcher struct {
 // update takes the current counts if one has moved by its step, and reports whether it did. The queue's step is larger
 // by one: a connection begins a moment before its request, and that is no news.
 func (p *publication) update() (hasMoved bool) {
-	conns, waiting := int64(max(p.Conns.Load(), 0)), int64(max(p.Waiting.Load(), 0))
+	conns := int64(max(p.Conns.Load(), 0))
+	waiting := int64(max(p.Waiting.Load(), 0))
 	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - noticestep.At(min(a, b)) }
-	if hasMoved = beyondStep(conns, p.sentConns) >= 0 || beyondStep(waiting, p.sentWaiting) > 0; hasMoved {
-		p.sentConns, p.sentWaiting = conns, waiting
+	hasMoved = beyondStep(conns, p.sentConns) >= 0 || beyondStep(waiting, p.sentWaiting) > 0
+	if hasMoved {
+		p.sentConns = conns
+		p.sentWaiting = waiting
 	}
 	return hasMoved
 }
 
 // receiveWatch records a watch, and returns the counter for the outcome.
 func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
-	p, now := n.published[m.service], n.now()
+	p := n.published[m.service]
+	now := n.now()
 	// Expired watchers are kept for a while, to recognize replays. A later replay only causes unwanted
 	// notices.
 	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
@@ -68,7 +72,8 @@ const noticeBurst = 64
 func (n *Notices) Notify() (wait time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	now, watched := n.now(), false
+	now := n.now()
+	watched := false
 	wait = n.burstFullAt - now - (noticeBurst-1)*n.notifyInterval()
 	if wait > 0 {
 		return wait
@@ -88,7 +93,13 @@ func (n *Notices) Notify() (wait time.Duration) {
 				w.isNew = false
 				n.stats.SentNotices++
 				n.enqueue(w.id, notice{
-					kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(p.sentConns), waiting: uint32(p.sentWaiting),
+					kind:        kindNotice,
+					service:     p.service,
+					incarnation: w.incarnation,
+					watchTime:   w.watchTime,
+					seq:         n.seq,
+					conns:       uint32(p.sentConns),
+					waiting:     uint32(p.sentWaiting),
 				})
 			}
 		}

@@ -49,10 +49,13 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 		at, _ := t.find(r.ID)
 		t.sorted = slices.Insert(t.sorted, at, rec)
 	case rec.isDown(now):
-		rec.joinedAt, rec.reportCount = now, 0
+		rec.joinedAt = now
+		rec.reportCount = 0
 		rec.rejoined = r.Incarnation == rec.report.Incarnation
 	case rec.timeouts.inHoldDown && rec.isStale(now):
-		rec.joinedAt, rec.reportCount = now, 0 // a gap restarts the hold-down
+		// A gap restarts the hold-down.
+		rec.joinedAt = now
+		rec.reportCount = 0
 	}
 	was := rec.state
 	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))+t.delay
@@ -71,7 +74,9 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	rec.conflicts.recordReport(now, t.cfg.Period)
 	delete(t.ignored, r.Node.Addr())
 	t.updateNodeIndex(rec.report.Node, &r)
-	rec.report, rec.lastReport, rec.reportCount = r, now, min(rec.reportCount+1, holdDownReports)
+	rec.report = r
+	rec.lastReport = now
+	rec.reportCount = min(rec.reportCount+1, holdDownReports)
 	rec.timeouts = t.timeoutsFor(rec)
 	rec.conflicts.established = rec.conflicts.established || !rec.timeouts.inHoldDown
 	rec.state = t.serviceState(livenessCounts{up: 1}, rec, now)
@@ -105,7 +110,8 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 	if t.self.isSet && r.Node.IsValid() && r.Node == t.self.node {
 		return conflictError(r, t.self.id, t.self.node) // no verification could change that
 	}
-	old, refusal := t.hosts[r.ID], error(nil)
+	old := t.hosts[r.ID]
+	var refusal error
 	if old != nil {
 		refusal = t.checkSuccessor(old, r, now, verified)
 	}
@@ -139,10 +145,11 @@ func (t *Table) hasRoomFor(r *Report, now time.Time) bool {
 
 // checkOwnID returns why a report with this host's own ID is refused. made is when it was made.
 func (l *localHost) checkOwnID(r *Report, made time.Time) error {
+	mayBePredecessor := r.Node == l.node || made.UnixNano() < int64(l.incarnation)
 	switch {
 	case r.Incarnation == l.incarnation:
 		return ErrOwn
-	case r.Incarnation < l.incarnation && (r.Node == l.node || made.UnixNano() < int64(l.incarnation)):
+	case r.Incarnation < l.incarnation && mayBePredecessor:
 		return ErrReplayed // from an earlier incarnation
 	}
 	return conflictError(r, l.id, l.node)
@@ -206,10 +213,12 @@ func (t *Table) claimNodeAddr(r *Report, now time.Time, verified bool) error {
 
 // longestDown returns the host that has been silent the longest of those that are down, or "".
 func (t *Table) longestDown(now time.Time) string {
-	oldest, silence := "", time.Duration(-1)
+	oldest := ""
+	silence := time.Duration(-1)
 	for name, rec := range t.hosts {
 		if a := age(rec.lastReport, now); a > silence && rec.isDown(now) {
-			oldest, silence = name, a
+			oldest = name
+			silence = a
 		}
 	}
 	return oldest
@@ -228,12 +237,12 @@ func (t *Table) updateNodeIndex(was netip.AddrPort, r *Report) {
 func (t *Table) timeoutsFor(rec *record) timeouts {
 	factor := t.timeoutFactor(rec)
 	scale := func(d time.Duration) time.Duration { return time.Duration(factor * float64(d)) }
+	isUnproven := rec.reportCount < holdDownReports || rec.lastReport.Sub(rec.joinedAt) < scale(t.cfg.HoldDown)
 	return timeouts{
-		stale: scale(t.cfg.staleAfter) + t.delay,
-		down:  scale(t.cfg.downAfter) + t.delay,
-		delay: t.delay,
-		inHoldDown: t.cfg.HoldDown > 0 &&
-			(rec.reportCount < holdDownReports || rec.lastReport.Sub(rec.joinedAt) < scale(t.cfg.HoldDown)),
+		stale:      scale(t.cfg.staleAfter) + t.delay,
+		down:       scale(t.cfg.downAfter) + t.delay,
+		delay:      t.delay,
+		inHoldDown: t.cfg.HoldDown > 0 && isUnproven,
 	}
 }
 

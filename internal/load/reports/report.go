@@ -114,8 +114,9 @@ func (c ConnStats) isNoNewsAfter(before ConnStats) bool {
 
 // equalExceptLoad reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
-	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.isNoNewsAfter(o.ConnStats) &&
-		s.Unchecked == o.Unchecked && s.Full == o.Full && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
+	sameSetup := s.ID == o.ID && s.Weight == o.Weight && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
+	sameHealth := s.Healthy == o.Healthy && s.Slow == o.Slow && s.Unchecked == o.Unchecked && s.Full == o.Full
+	return sameSetup && sameHealth && s.ConnStats.isNoNewsAfter(o.ConnStats)
 }
 
 // The limits of a report. Together they keep it below MaxReportLen.

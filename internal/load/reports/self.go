@@ -79,7 +79,9 @@ func (t *Table) SetSelf(s Self) error {
 		next.incarnation = t.self.incarnation // a new description does not begin a new incarnation
 	}
 	if t.self.isSet {
-		next.resources, next.named, next.namedAt = t.self.resources, t.self.named, t.self.namedAt
+		next.resources = t.self.resources
+		next.named = t.self.named
+		next.namedAt = t.self.namedAt
 		next.takeovers = t.self.takeovers
 		next.handovers = t.self.handovers
 		next.holdings = t.self.holdings
@@ -87,7 +89,8 @@ func (t *Table) SetSelf(s Self) error {
 	for i, svc := range next.services {
 		t.trackService(svc.id, svc.name)
 		if was := t.self.service(svc.id); was != nil {
-			next.services[i].upSince, next.services[i].connStats = was.upSince, was.connStats
+			next.services[i].upSince = was.upSince
+			next.services[i].connStats = was.connStats
 			next.services[i].rate = was.rate
 			next.services[i].meanWaits = was.meanWaits
 			if svc.healthy != was.healthy { // a later SetHealth would see no change
@@ -104,7 +107,15 @@ func (t *Table) SetSelf(s Self) error {
 }
 
 func (s Self) build() (localHost, error) {
-	l := localHost{isSet: true, cluster: HashCluster(s.Cluster), id: s.ID, incarnation: s.Incarnation, node: s.Node, state: s.State, resources: UnknownResources}
+	l := localHost{
+		isSet:       true,
+		cluster:     HashCluster(s.Cluster),
+		id:          s.ID,
+		incarnation: s.Incarnation,
+		node:        s.Node,
+		state:       s.State,
+		resources:   UnknownResources,
+	}
 	l.frontends = slices.Clone(s.Frontends)
 	l.noTakeover = s.NoTakeover
 	if l.incarnation == 0 {
@@ -161,7 +172,8 @@ func weightOr(w *int, def uint16) (uint16, error) {
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
 func (t *Table) SetState(s State) {
 	t.updateSelf(true, func(l *localHost) {
-		if s = min(s, Draining); s != l.state {
+		s = min(s, Draining)
+		if s != l.state {
 			l.state = s
 			t.wakeAnnouncer()
 		}
@@ -246,7 +258,10 @@ func (t *Table) SetNamedResources(list []lb.NamedResource, now time.Time) error 
 	if err := validateNamedResources(list); err != nil {
 		return err
 	}
-	t.updateSelf(false, func(l *localHost) { l.named, l.namedAt = slices.Clone(list), now })
+	t.updateSelf(false, func(l *localHost) {
+		l.named = slices.Clone(list)
+		l.namedAt = now
+	})
 	return nil
 }
 

@@ -40,7 +40,8 @@ func (t *Table) snapshot(service string, now time.Time) *lb.Snapshot {
 	counts := t.countLiveness(id, now)
 	for _, rec := range t.sorted {
 		if pending && local.ID < rec.report.ID {
-			s.Hosts, pending = append(s.Hosts, local), false
+			s.Hosts = append(s.Hosts, local)
+			pending = false
 		}
 		reported := rec.report.service(id)
 		if reported == nil {
@@ -110,7 +111,11 @@ func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
 	if since > 0 {
 		since += age(r.lastReport, now)
 	}
-	if back := max(age(r.joinedAt, now), 1); r.rejoined && (since == 0 || back < since) {
+	if !r.rejoined {
+		return since
+	}
+	back := max(age(r.joinedAt, now), 1)
+	if since == 0 || back < since {
 		return back
 	}
 	return since
@@ -197,11 +202,25 @@ func (t *Table) NodeAddr(id string) netip.AddrPort {
 func (r *record) member(s State, now time.Time) Member {
 	reported := &r.report
 	return Member{
-		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
-		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
-		Services: reported.Services, Takeovers: reported.Takeovers,
-		Seq: reported.Seq, Handovers: reported.Handovers, NoTakeover: reported.NoTakeover, Delay: r.timeouts.delay,
-		Missed: r.missed, HeardBadly: r.reception.IsLossy(),
+		ID:          reported.ID,
+		Node:        reported.Node,
+		Frontends:   reported.Frontends,
+		State:       s,
+		Reported:    reported.State,
+		Final:       reported.Final,
+		Incarnation: reported.Incarnation,
+		Weight:      reported.Weight,
+		Age:         age(r.lastReport, now),
+		OnTimeFor:   age(r.onTimeSince, now),
+		Period:      reported.Period,
+		Services:    reported.Services,
+		Takeovers:   reported.Takeovers,
+		Seq:         reported.Seq,
+		Handovers:   reported.Handovers,
+		NoTakeover:  reported.NoTakeover,
+		Delay:       r.timeouts.delay,
+		Missed:      r.missed,
+		HeardBadly:  r.reception.IsLossy(),
 	}
 }
 

@@ -65,7 +65,8 @@ const NoHoldDown = -1
 
 func (c TableConfig) withDefaults() TableConfig {
 	c.Period = durationOr(c.Period, DefaultPeriod)
-	c.staleAfter, c.downAfter = 3*c.Period, 10*c.Period
+	c.staleAfter = 3 * c.Period
+	c.downAfter = 10 * c.Period
 	c.forgetAfter = max(durationOr(c.forgetAfter, time.Hour), c.downAfter)
 	if c.HoldDown == 0 {
 		c.HoldDown = 2 * c.Period
@@ -214,7 +215,8 @@ func (t *Table) MarkDown(id string, incarnation uint64, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if rec := t.hosts[id]; rec != nil && rec.report.Incarnation == incarnation {
-		rec.markedDownAt, rec.state = now, Down
+		rec.markedDownAt = now
+		rec.state = Down
 		t.notifyMajor()
 	}
 }

@@ -47,25 +47,29 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	var conns float64
 	for i := range snap.Hosts {
 		if h := &snap.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Age > 0 {
-			peers = append(peers, rankedHost{splitmix.Mix(uint64(n.self)<<32 | uint64(HashHost(h.ID))), h})
+			rank := splitmix.Mix(uint64(n.self)<<32 | uint64(HashHost(h.ID)))
+			peers = append(peers, rankedHost{rank: rank, Host: h})
 			conns += float64(h.Conns)
 		}
 	}
 	slices.SortFunc(peers, func(a, b rankedHost) int {
 		return cmp.Or(cmp.Compare(a.Price, b.Price), cmp.Compare(a.rank, b.rank))
 	})
-	hostsWorth := float64(redirected) / (conns/float64(max(len(peers), 1)) + 1)
+	meanConns := conns / float64(max(len(peers), 1))
+	hostsWorth := float64(redirected) / (meanConns + 1)
 
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	l, now := n.watching[HashService(service)], n.now()
+	l := n.watching[HashService(service)]
+	now := n.now()
 	if l == nil {
 		return
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
 	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
 	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // any host redirects two hosts' worth now and then
-	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
+	l.size = min(wanted, float64(max(len(peers), minWatched)))
+	l.sizedAt = now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch
 	if self := snap.Self(); self >= 0 {
@@ -97,7 +101,9 @@ func (l *watchList) setWanted(hosts []rankedHost, now time.Duration) {
 		if now >= time.Duration(p.watchTime)+l.lease() { // the policy may never call Watch again
 			p.notice.Clear()
 		}
-		p.live, h.Notice, h.Waiting = h.Live, &p.notice, lb.GaugeOf(&p.waiting)
+		p.live = h.Live
+		h.Notice = &p.notice
+		h.Waiting = lb.GaugeOf(&p.waiting)
 		l.wanted = append(l.wanted, p)
 	}
 	l.due.Store(0)
@@ -153,7 +159,12 @@ func (l *watchList) renewWatches(now time.Duration) {
 		if now >= p.watchSentAt+l.renewInterval() {
 			p.watchSentAt = now
 			l.stats.SentWatches++
-			l.enqueue(p.id, notice{kind: kindWatch, service: l.service, incarnation: l.cfg.Incarnation, watchTime: uint64(now)})
+			l.enqueue(p.id, notice{
+				kind:        kindWatch,
+				service:     l.service,
+				incarnation: l.cfg.Incarnation,
+				watchTime:   uint64(now),
+			})
 		}
 		due = min(due, p.watchSentAt+l.renewInterval())
 	}
@@ -168,14 +179,17 @@ func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
 	switch {
 	case p == nil || m.incarnation != l.cfg.Incarnation || m.watchTime > uint64(p.watchSentAt):
 		return &l.stats.Unwanted
-	case m.watchTime < p.watchTime || m.watchTime == p.watchTime && m.seq <= p.seq:
+	case m.watchTime < p.watchTime:
+		return &l.stats.Replayed
+	case m.watchTime == p.watchTime && m.seq <= p.seq:
 		return &l.stats.Replayed
 	}
 	expires := time.Duration(m.watchTime) + l.lease()
 	if l.now() >= expires {
 		return &l.stats.Unwanted
 	}
-	p.watchTime, p.seq = m.watchTime, m.seq
+	p.watchTime = m.watchTime
+	p.seq = m.seq
 	p.waiting.Store(int32(min(m.waiting, math.MaxInt32)))
 	p.notice.Store(m.conns, p.live.Load())
 	l.due.Store(min(l.due.Load(), int64(expires)))

@@ -187,7 +187,8 @@ func (r *Report) appendFields(b []byte) []byte {
 
 // appendConnStats appends the services' ConnStats, if any are known.
 func (r *Report) appendConnStats(b []byte) []byte {
-	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }) {
+	hasStats := func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }
+	if !slices.ContainsFunc(r.Services, hasStats) {
 		return b
 	}
 	var list []byte
@@ -204,7 +205,8 @@ func (r *Report) parseConnStats(v []byte) bool {
 		return len(v) == 0
 	}
 	for i := range r.Services {
-		c, w := &r.Services[i].ConnStats, v[i*connStatsLen:]
+		c := &r.Services[i].ConnStats
+		w := v[i*connStatsLen:]
 		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
 		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
 	}
@@ -333,7 +335,8 @@ func appendList(b []byte, kind byte, list []byte, size int) []byte {
 	room := 255 / size * size
 	for len(list) > 0 {
 		n := min(room, len(list))
-		b, list = appendField(b, kind, list[:n]), list[n:]
+		b = appendField(b, kind, list[:n])
+		list = list[n:]
 	}
 	return b
 }
@@ -384,7 +387,9 @@ func claimedNode(b []byte) netip.Addr {
 
 // parseBody decodes a report without its tag. The fixed part must be there.
 func parseBody(body []byte) (r Report, err error) {
-	r.State, r.Final, r.Resources = State(body[3]&^finalBit), body[3]&finalBit != 0, UnknownResources
+	r.State = State(body[3] &^ finalBit)
+	r.Final = body[3]&finalBit != 0
+	r.Resources = UnknownResources
 	r.Incarnation = binary.BigEndian.Uint64(body[6:])
 	r.Weight = binary.BigEndian.Uint16(body[14:])
 	seq, n := binary.Uvarint(body[fixedLen:])
@@ -407,7 +412,8 @@ func (r *Report) parseFields(b []byte) error {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
 			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
 		}
-		kind, value := b[0], b[2:2+int(b[1])]
+		kind := b[0]
+		value := b[2 : 2+int(b[1])]
 		if !r.parseField(kind, value) {
 			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
 		}
@@ -447,7 +453,8 @@ func (r *Report) parseServiceFrontends(v []byte) bool {
 		if len(v) == 0 || len(v) <= int(v[0]) {
 			return false
 		}
-		s, end := &r.Services[i], 1+int(v[0])
+		s := &r.Services[i]
+		end := 1 + int(v[0])
 		for _, index := range v[1:end] {
 			switch {
 			case index == absent4:
@@ -474,7 +481,8 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		r.ID = string(v)
 		return isFirst
 	case fieldNode:
-		if r.Node.IsValid() || (len(v) != 6 && len(v) != 18) {
+		isAddrAndPort := len(v) == 4+2 || len(v) == 16+2
+		if r.Node.IsValid() || !isAddrAndPort {
 			return false
 		}
 		addr, ok := parseAddr(v[:len(v)-2])

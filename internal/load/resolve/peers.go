@@ -20,7 +20,8 @@ func ParsePeer(text string, port uint16) (addr netip.AddrPort, name string, err 
 	}
 	addr, err = netip.ParseAddrPort(text)
 	if a, short := netip.ParseAddr(text); short == nil {
-		addr, err = netip.AddrPortFrom(a, port), nil
+		addr = netip.AddrPortFrom(a, port)
+		err = nil
 	}
 	if err != nil || addr.Port() == 0 || addr.Addr().IsUnspecified() {
 		return addr, "", errors.New("give an address, such as 192.0.2.12 or 192.0.2.255 for its whole network, or a name in DNS")
@@ -86,7 +87,9 @@ func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
 		return netip.Addr{}, errors.New("this host has both address families, and no name in peers resolves yet")
 	}
 	for _, a := range own {
-		if len(theirs) == 0 && a.Is4() || slices.ContainsFunc(theirs, func(peer netip.Addr) bool { return peer.Unmap().Is4() == a.Is4() }) {
+		isDefault := len(theirs) == 0 && a.Is4()
+		hasSameFamily := func(peer netip.Addr) bool { return peer.Unmap().Is4() == a.Is4() }
+		if isDefault || slices.ContainsFunc(theirs, hasSameFamily) {
 			return a, nil
 		}
 	}
