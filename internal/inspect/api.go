@@ -127,7 +127,10 @@ func (r *run) serveHost(w http.ResponseWriter, req *http.Request) {
 func (r *run) serveDrain(w http.ResponseWriter, req *http.Request) {
 	var drain drainRequest
 	if strings.HasSuffix(req.URL.Path, "/drain") {
-		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&drain); err != nil || !drain.NoNewFlows && !drain.NoRedirects {
+		const maxBodyLen = 1 << 10
+		err := json.NewDecoder(http.MaxBytesReader(w, req.Body, maxBodyLen)).Decode(&drain)
+		stopsNothing := !drain.NoNewFlows && !drain.NoRedirects
+		if err != nil || stopsNothing {
 			writeError(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true} for taking new connections, {"hand":true} for redirecting them, or both`))
 			return
 		}
@@ -203,7 +206,8 @@ func (r *run) parseFlowQuery(get func(string) string) (f FlowFilter, limit int, 
 		err = checkOneOf("service", f.Service, slices.Sorted(maps.Keys(r.node.Status().Services)))
 	}
 	if text := get("limit"); text != "" && err == nil {
-		if limit, err = strconv.Atoi(text); err != nil || limit < 0 {
+		limit, err = strconv.Atoi(text)
+		if err != nil || limit < 0 {
 			err = fmt.Errorf("limit %q: give a number, or 0 for all", text)
 		}
 	}
@@ -231,7 +235,8 @@ func (r *run) serveExplain(w http.ResponseWriter, req *http.Request) {
 // servePage responds with the page's URL, or only with its fragment if the program has not said where the page is.
 // The secret is in the fragment, which browsers do not send.
 func (in *Inspector) servePage(w http.ResponseWriter, _ *http.Request) {
-	link, err := "", error(nil)
+	var link string
+	var err error
 	if locate := in.extras.Load().PageURL; locate != nil {
 		link, err = locate()
 	}
@@ -303,7 +308,8 @@ func (r *run) listEvents(ctx context.Context, since time.Time) (all []events.Eve
 	for host, result := range eventsRPC.callAll(ctx, r, since) {
 		err = errors.Join(err, result.err)
 		for _, e := range result.response {
-			if e.Host = host; e.Time.After(since) { // a shared call returns all
+			e.Host = host
+			if e.Time.After(since) { // a shared call returns all
 				all = append(all, e)
 			}
 		}

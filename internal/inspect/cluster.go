@@ -103,11 +103,20 @@ var hostRPC = procedure[struct{}, Host]{path: "/host", respond: (*run).viewSelf}
 func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 	s := r.node.Status()
 	view := Host{
-		ID: s.ID, State: s.State.String(), Addr: s.Settings.Addr, Version: Version(), Datapath: s.Datapath, Since: s.Started,
-		Services: make(map[string]ServiceCounts), RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
-		Takeovers: make(map[string]Takeover),
-		Drain:     drainWords(s.Drain), Exclusions: append([]checks.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
-		Lacks: slices.Concat(s.Lost, s.Floating),
+		ID:           s.ID,
+		State:        s.State.String(),
+		Addr:         s.Settings.Addr,
+		Version:      Version(),
+		Datapath:     s.Datapath,
+		Since:        s.Started,
+		Services:     make(map[string]ServiceCounts),
+		RedirectedTo: make(map[string]int),
+		Paths:        make(map[string][]Path),
+		Takeovers:    make(map[string]Takeover),
+		Drain:        drainWords(s.Drain),
+		Exclusions:   append([]checks.Exclusion{}, s.Exclusions...),
+		Stop:         viewStop(&s),
+		Lacks:        slices.Concat(s.Lost, s.Floating),
 	}
 	for name := range s.Services {
 		service := viewService(&s, name)
@@ -144,11 +153,19 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 
 // viewService returns the figures of one of this host's services, without a forecast.
 func viewService(s *status.Status, name string) ServiceCounts {
-	own, n := s.Services[name], s.Engine.Services[name]
+	own := s.Services[name]
+	n := s.Engine.Services[name]
 	return ServiceCounts{
-		Connections: own.Conns, Waiting: own.Waiting, Healthy: own.Healthy, Direct: own.Direct, MeanWait: viewMeanWait(own.Waits),
-		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
-		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
+		Connections:   own.Conns,
+		Waiting:       own.Waiting,
+		Healthy:       own.Healthy,
+		Direct:        own.Direct,
+		MeanWait:      viewMeanWait(own.Waits),
+		Dialled:       n.Served + n.RedirectedOut + n.Refused,
+		Served:        n.Served + n.RedirectedIn,
+		RedirectedOut: n.RedirectedOut,
+		RedirectedIn:  n.RedirectedIn,
+		Refused:       n.Refused,
 	}
 }
 
@@ -192,7 +209,8 @@ func (r *run) viewCluster(ctx context.Context, authorized bool) Cluster {
 		if h.err != nil {
 			h.response.Error = h.err.Error()
 		}
-		h.response.ID, h.response.State = m.ID, s.StateOf(m)
+		h.response.ID = m.ID
+		h.response.State = s.StateOf(m)
 		view.Hosts = append(view.Hosts, h.response)
 	}
 	view.Addresses = viewAddresses(s.Members, view.Hosts)
@@ -202,9 +220,14 @@ func (r *run) viewCluster(ctx context.Context, authorized bool) Cluster {
 // viewFromReport returns the view of a host that does not respond, from its last report.
 func viewFromReport(m *reports.Member, s *status.Status) Host {
 	view := Host{
-		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]ServiceCounts),
-		RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
-		Exclusions: []checks.Exclusion{}, Stop: Stop{Why: "it cannot be reached"},
+		Addr:         m.Node.Addr(),
+		Since:        time.Unix(0, int64(m.Incarnation)),
+		Drain:        []string{},
+		Services:     make(map[string]ServiceCounts),
+		RedirectedTo: make(map[string]int),
+		Paths:        make(map[string][]Path),
+		Exclusions:   []checks.Exclusion{},
+		Stop:         Stop{Why: "it cannot be reached"},
 	}
 	for name, r := range s.Reported(m) {
 		view.Services[name] = ServiceCounts{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
@@ -224,18 +247,23 @@ func viewAddresses(members []reports.Member, hosts []Host) []Address {
 				if isOnAnyHost(a, members, hosts) {
 					continue
 				}
-				at.By, at.Since, at.Why = "", time.Time{}, m.ID+" does not have it"
+				at.By = ""
+				at.Since = time.Time{}
+				at.Why = m.ID + " does not have it"
 			}
 			switch hosts[i].State {
 			case status.Unreachable, status.Dead:
-				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
+				at.By = ""
+				at.Why = fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
 			case "down":
 				at.Since = time.Time{}
 				at.Why = "its router is silent; if the host is on, it serves the clients that dial it"
 			}
 			for _, other := range hosts {
 				if takeover := other.Takeovers[m.ID]; slices.Contains(takeover.Addrs, a) {
-					at.By, at.Since, at.Why = other.ID, takeover.Since, cmp.Or(takeover.Why, at.Why)
+					at.By = other.ID
+					at.Since = takeover.Since
+					at.Why = cmp.Or(takeover.Why, at.Why)
 				}
 			}
 			list = append(list, at)
@@ -267,7 +295,8 @@ type Stop struct {
 
 // viewStop returns the Stop of this host.
 func viewStop(s *status.Status) Stop {
-	served, forwarded := s.Conns.Served, s.Conns.Redirected
+	served := s.Conns.Served
+	forwarded := s.Conns.Redirected
 	hasPeer := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
 	whyNeeded := whyClientsNeed(s)
 	// A host that has stopped redirecting has left DNS, probably for good, and nobody takes over from a retired host.

@@ -56,7 +56,8 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 		writeJSON(w, []doctor.Finding{{Host: r.id, What: "router", Level: "bad", Text: r.alone.Error()}})
 		return
 	}
-	ctx, s := req.Context(), r.node.Status()
+	ctx := req.Context()
+	s := r.node.Status()
 	var ids []string
 	for i := range s.Members {
 		if m := &s.Members[i]; m.State != reports.Down || !m.Final { // otherwise it was stopped on purpose
@@ -77,7 +78,13 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 		if reply := results[host]; reply.err == nil {
 			list = append(list, reply.response...)
 		} else {
-			list = append(list, doctor.Finding{Host: r.id, Peer: host, What: "control channel", Level: "bad", Text: reply.err.Error()})
+			list = append(list, doctor.Finding{
+				Host:  r.id,
+				Peer:  host,
+				What:  "control channel",
+				Level: "bad",
+				Text:  reply.err.Error(),
+			})
 		}
 	}
 	list = doctor.MergeUnreachable(list)

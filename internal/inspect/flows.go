@@ -27,8 +27,10 @@ type FlowFilter struct {
 }
 
 func (f *FlowFilter) matches(x *dpr.FlowInfo) bool {
-	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
-		(f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port())
+	serviceMatches := f.Service == "" || f.Service == x.Service
+	clientMatches := !f.Client.IsValid() || f.Client == x.Client.Addr()
+	portMatches := f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port()
+	return serviceMatches && clientMatches && portMatches
 }
 
 // ParseClient parses an address with an optional port.
@@ -73,7 +75,7 @@ type flowEntry struct {
 	Since    time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
 	Why      *choices.Why   `json:"why,omitempty"`
 
-	began time.Time // see choices.Index.Find
+	began time.Time // zero unless the kernel may have served the connection under a local quota
 }
 
 var flowsRPC = procedure[flowRequest, flowPage]{path: "/flows", respond: (*run).listFlows}
@@ -88,7 +90,8 @@ func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err 
 	truncate := func() { // only the lowest hashes
 		slices.SortStableFunc(page.Flows, byHash)
 		if len(page.Flows) > maxPage {
-			page.Flows, page.More = page.Flows[:maxPage], true
+			page.Flows = page.Flows[:maxPage]
+			page.More = true
 		}
 	}
 	for f := range flows {
@@ -125,7 +128,8 @@ func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err 
 	for i := range page.Flows {
 		f := &page.Flows[i]
 		if c, known := made.Find(f.Hash, f.Service, f.began); known {
-			f.Since, f.ByQuota = c.At, c.IsQuota
+			f.Since = c.At
+			f.ByQuota = c.IsQuota
 			if f.ByQuota {
 				f.Since = f.began
 			}
@@ -258,22 +262,34 @@ func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *Flo
 	for _, host := range slices.Sorted(maps.Keys(entries)) {
 		f := entries[host]
 		if at := f.Frontend.Addr(); view == nil {
-			view = &Flow{Service: f.Service, Client: f.Client, Frontend: f.Frontend, EntryHost: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
+			view = &Flow{
+				Service:   f.Service,
+				Client:    f.Client,
+				Frontend:  f.Frontend,
+				EntryHost: cmp.Or(owners[at], owners[subnet.Of(at)]),
+				State:     f.State,
+				Idle:      f.Idle,
+			}
 		}
 		switch {
 		case f.Peer == "" && !f.Lost:
-			view.ServingHost, view.State, view.SeenAs = host, f.State, f.SeenAs
+			view.ServingHost = host
+			view.State = f.State
+			view.SeenAs = f.SeenAs
 		case view.ServingHost == "":
 			view.ServingHost = f.Peer
 		}
 		if f.Peer != "" || f.Lost {
-			view.EntryHost, view.Idle = host, f.Idle
+			view.EntryHost = host
+			view.Idle = f.Idle
 		}
 		if f.ByQuota && isRedirected {
 			continue
 		}
-		if view.Since.Before(f.Since) || view.Since.IsZero() && f.Why != nil {
-			view.Since, view.why = f.Since, f.Why
+		isFirstReason := view.Since.IsZero() && f.Why != nil
+		if view.Since.Before(f.Since) || isFirstReason {
+			view.Since = f.Since
+			view.why = f.Why
 		}
 	}
 	return view

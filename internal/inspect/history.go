@@ -54,7 +54,8 @@ type peerHistory [historySteps]struct{ step, connections uint32 }
 func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	c, step := &h.own, now.UnixNano()/int64(historyStep)
+	c := &h.own
+	step := now.UnixNano() / int64(historyStep)
 	if step <= c.Last {
 		return
 	}
@@ -66,7 +67,8 @@ func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	c.Dialled = appendStep(c.Dialled, missed, increase(h.counted.dialled, s.dialled))
 	c.Served = appendStep(c.Served, missed, increase(h.counted.served, s.served))
 	c.MeanWait = appendStep(c.MeanWait, missed, viewMeanWait(s.waits))
-	c.Last, h.counted = step, s
+	c.Last = step
+	h.counted = s
 	h.recordPeers(step, members)
 }
 
@@ -96,7 +98,8 @@ func (h *history) recordPeers(step int64, members []reports.Member) {
 			continue
 		}
 		at := &peer[step%historySteps]
-		at.step, at.connections = uint32(step), 0
+		at.step = uint32(step)
+		at.connections = 0
 		for _, service := range m.Services {
 			at.connections += service.Conns
 		}
@@ -137,7 +140,9 @@ type historyView struct {
 func (r *run) viewHistory(ctx context.Context, now time.Time) historyView {
 	end := now.UnixNano() / int64(historyStep)
 	view := historyView{
-		Step: historyStep.Seconds(), Start: time.Unix(0, (end-historySteps+1)*int64(historyStep)).UTC(), Hosts: make(map[string]timeline),
+		Step:  historyStep.Seconds(),
+		Start: time.Unix(0, (end-historySteps+1)*int64(historyStep)).UTC(),
+		Hosts: make(map[string]timeline),
 	}
 	for host, result := range historyRPC.callAll(ctx, r, struct{}{}) {
 		if result.err == nil {
@@ -151,7 +156,12 @@ func (r *run) viewHistory(ctx context.Context, now time.Time) historyView {
 // upTo returns the historySteps steps that end with this one.
 func (c *ownTimeline) upTo(end int64) timeline {
 	old := end - c.Last
-	return timeline{alignSteps(c.Connections, old), alignSteps(c.Dialled, old), alignSteps(c.Served, old), alignSteps(c.MeanWait, old)}
+	return timeline{
+		Connections: alignSteps(c.Connections, old),
+		Dialled:     alignSteps(c.Dialled, old),
+		Served:      alignSteps(c.Served, old),
+		MeanWait:    alignSteps(c.MeanWait, old),
+	}
 }
 
 // alignSteps returns historySteps values up to now, from a list whose last value is old steps ago. old may be
@@ -169,7 +179,9 @@ func alignSteps[T any](list []*T, old int64) []*T {
 func sampleOf(s *status.Status) (sum sample) {
 	for name := range s.Services {
 		v := viewService(s, name)
-		sum.connections, sum.dialled, sum.served = sum.connections+v.Connections, sum.dialled+v.Dialled, sum.served+v.Served
+		sum.connections += v.Connections
+		sum.dialled += v.Dialled
+		sum.served += v.Served
 		sum.waits.Conns += s.Services[name].Waits.Conns
 		sum.waits.Waited += s.Services[name].Waits.Waited
 	}

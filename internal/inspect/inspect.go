@@ -138,7 +138,7 @@ const maxSeedRetry = 30 * time.Second
 // calls a function in the host's network namespace. If it is nil, there is no socket.
 func (in *Inspector) Run(ctx context.Context, inHost func(func() error) error) {
 	for more := true; more; more = cadence.Sleep(ctx, panicPause) {
-		in.survive(ctx, func(ctx context.Context) { in.watch(ctx, inHost) })
+		in.survive(ctx, func(ctx context.Context) { in.recordAndServe(ctx, inHost) })
 	}
 }
 
@@ -159,7 +159,7 @@ func (in *Inspector) survive(ctx context.Context, f func(context.Context)) (hasR
 	return true
 }
 
-func (in *Inspector) watch(ctx context.Context, inHost func(func() error) error) {
+func (in *Inspector) recordAndServe(ctx context.Context, inHost func(func() error) error) {
 	local := newSocket(in.SocketHandler(), inHost, in.Log)
 	defer local.close()
 	var refused uint64

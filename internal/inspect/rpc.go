@@ -135,7 +135,8 @@ func (q procedure[Q, A]) callAll(ctx context.Context, r *run, request Q) map[str
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
 	for _, m := range r.node.Members() {
-		if m.State == reports.Down || !m.Local && !m.Node.IsValid() {
+		isCallable := m.Local || m.Node.IsValid()
+		if m.State == reports.Down || !isCallable {
 			continue
 		}
 		calling.Go(ctx, func() {

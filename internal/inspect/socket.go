@@ -36,7 +36,7 @@ func NewServer(h http.Handler) *http.Server {
 // A socket serves the API under the name that fits the node's state.
 type socket struct {
 	server  *http.Server
-	inHost  func(func() error) error // see Inspector.Run
+	inHost  func(func() error) error // runs a function in the host's network namespace; nil means no socket
 	log     *slog.Logger
 	serving panics.Group
 
@@ -59,7 +59,8 @@ func (s *socket) keep(ctx context.Context, hasRouter bool) {
 	if hasRouter {
 		name = RouterSocket
 	}
-	if s.inHost == nil || s.listener != nil && s.name == name {
+	hasRightName := s.listener != nil && s.name == name
+	if s.inHost == nil || hasRightName {
 		return
 	}
 	if s.listener != nil {
@@ -76,7 +77,8 @@ func (s *socket) keep(ctx context.Context, hasRouter bool) {
 		s.failures = 0
 		return
 	}
-	if s.failures++; s.failures == warnAfterFailures {
+	s.failures++
+	if s.failures == warnAfterFailures {
 		s.log.Warn(`the carom command cannot reach this router on its own host until the socket is free: "ss -xlp" names its holder; meanwhile use a peer`, "err", err)
 	}
 }

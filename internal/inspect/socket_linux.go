@@ -39,7 +39,11 @@ func (l ownerListener) Accept() (net.Conn, error) {
 // nobody is also what the kernel calls all users that this user namespace has no number for.
 const nobody = 65534
 
-func mayInspect(user, owner int) bool { return user == 0 || user == owner && user != nobody }
+func mayInspect(user, owner int) bool {
+	isRoot := user == 0
+	isOwner := user == owner && user != nobody
+	return isRoot || isOwner
+}
 
 // userAt returns the user of the process at the other end of a Unix socket.
 func userAt(conn net.Conn) int {
@@ -57,7 +61,8 @@ func userAt(conn net.Conn) int {
 // CheckOwner returns an error unless the program behind a connection to an abstract socket will serve this process,
 // and can be believed. Root believes another user only if that user owns the router's TUN, which takes privileges.
 func CheckOwner(conn net.Conn) error {
-	owner, self := userAt(conn), os.Geteuid()
+	owner := userAt(conn)
+	self := os.Geteuid()
 	if !mayInspect(self, owner) {
 		return fmt.Errorf("the socket %v belongs to user %d, and is closed to you: use sudo", conn.RemoteAddr(), owner)
 	}

@@ -79,7 +79,13 @@ type hostState struct {
 }
 
 func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
-	x := &snapshotSummary{service: service, policy: policy, built: time.Now(), clock: s.Taken, isComplete: len(s.Hosts) <= maxCandidates}
+	x := &snapshotSummary{
+		service:    service,
+		policy:     policy,
+		built:      time.Now(),
+		clock:      s.Taken,
+		isComplete: len(s.Hosts) <= maxCandidates,
+	}
 	for i := range s.Hosts {
 		x.index = append(x.index, int32(i))
 	}
@@ -91,7 +97,12 @@ func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapsh
 	for k, i := range x.index {
 		h := &s.Hosts[i]
 		states[k] = hostState{id: h.ID, excluded: s.Excluded[h.ID], weight: h.Weight, flags: h.Flags}
-		x.figures[k] = hostFigures{age: toMicroseconds(h.Age), meanWait: toMicroseconds(h.MeanWait), price: toMicroseconds(h.Price), rate: float32(h.Rate)}
+		x.figures[k] = hostFigures{
+			age:      toMicroseconds(h.Age),
+			meanWait: toMicroseconds(h.MeanWait),
+			price:    toMicroseconds(h.Price),
+			rate:     float32(h.Rate),
+		}
 	}
 	x.states = unique.Make(states)
 	return x
@@ -142,9 +153,15 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 		return
 	}
 	defer entry.mu.Unlock() // a policy may have named a host that does not exist
-	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Action, int32(made.Host)
+	entry.flow = f
+	entry.at = now
+	entry.summary = x
+	entry.isQuota = isQuota
+	entry.do = made.Action
+	entry.host = int32(made.Host)
 	for k, i := range x.index {
-		entry.conns[k], entry.waiting[k] = int32(hosts[i].Estimate()), hosts[i].Waiting.Load()
+		entry.conns[k] = int32(hosts[i].Estimate())
+		entry.waiting[k] = hosts[i].Waiting.Load()
 		_, entry.fresh[k] = hosts[i].FreshConns()
 	}
 	if made.Action == lb.Redirect {
@@ -197,7 +214,18 @@ func (e *slot) read() Record {
 	if e.summary == nil {
 		return Record{}
 	}
-	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.waiting, e.fresh, e.chosenConns, e.chosenPrice, e.isQuota}
+	return Record{
+		flow:        e.flow,
+		At:          e.summary.built.Add(e.at - e.summary.clock),
+		summary:     e.summary,
+		choice:      lb.Choice{Action: e.do, Host: int(e.host)},
+		conns:       e.conns,
+		waiting:     e.waiting,
+		fresh:       e.fresh,
+		chosenConns: e.chosenConns,
+		chosenPrice: e.chosenPrice,
+		IsQuota:     e.isQuota,
+	}
 }
 
 const (
@@ -213,11 +241,13 @@ const (
 func (r Index) Find(hash uint64, service string, began time.Time) (c Record, known bool) {
 	earliest := began.Add(-beganTolerance - maxChoiceAge)
 	c, known = r.byHash[hash]
-	if began.IsZero() || known && c.At.After(earliest) {
+	isRecent := known && c.At.After(earliest)
+	if began.IsZero() || isRecent {
 		return c, known
 	}
 	quotas := r.quotas[service]
-	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganTolerance), func(q Record, t time.Time) int { return q.At.Compare(t) })
+	byTime := func(q Record, t time.Time) int { return q.At.Compare(t) }
+	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganTolerance), byTime)
 	if n == 0 || quotas[n-1].At.Before(earliest) {
 		return Record{}, false
 	}

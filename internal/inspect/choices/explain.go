@@ -49,9 +49,17 @@ func (c *Record) Explain(self string) *Why {
 	compared := c.findCompared()
 	for i, h := range x.hosts() {
 		view.Candidates = append(view.Candidates, Candidate{
-			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.states.Value()[i].excluded,
-			Age: (h.Age + c.At.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
-			MeanWait: h.MeanWait.Seconds(), Price: h.Price.Seconds(),
+			ID:          h.ID,
+			Connections: int(c.conns[i]),
+			Weight:      int(h.Weight),
+			State:       describeFlags(h.Flags),
+			Why:         x.states.Value()[i].excluded,
+			Age:         (h.Age + c.At.Sub(x.built)).Seconds(),
+			Eligible:    h.Eligible(),
+			Fresh:       c.fresh[i],
+			Compared:    compared[i],
+			MeanWait:    h.MeanWait.Seconds(),
+			Price:       h.Price.Seconds(),
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0

@@ -310,7 +310,8 @@ func pathsOK(paths []probe.PathStatus) map[string]bool {
 	ok := make(map[string]bool)
 	for _, p := range paths {
 		was, known := ok[p.Service]
-		ok[p.Service] = p.OK && (was || !known)
+		othersWork := was || !known
+		ok[p.Service] = p.OK && othersWork
 	}
 	return ok
 }

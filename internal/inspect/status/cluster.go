@@ -25,7 +25,8 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 		p := &out.Peers[i]
 		if !p.Reporting && p.State != cluster.Left {
 			m := *p.Member
-			m.State, m.Age = reports.Down, now.Sub(p.LastReport)
+			m.State = reports.Down
+			m.Age = now.Sub(p.LastReport)
 			s.Members = append(s.Members, m)
 		}
 		switch {
@@ -45,7 +46,8 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 	}
 	slices.SortFunc(s.Members, func(a, b reports.Member) int { return cmp.Compare(a.ID, b.ID) })
 	slices.Sort(s.SyncFailed)
-	s.SyncFailed, s.Takeovers = slices.Compact(s.SyncFailed), s.listTakeovers(out, now)
+	s.SyncFailed = slices.Compact(s.SyncFailed)
+	s.Takeovers = s.listTakeovers(out, now)
 }
 
 // listTakeovers returns the takeovers of this host, and those that peers report.
