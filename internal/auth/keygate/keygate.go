@@ -77,7 +77,8 @@ func pass(ctx context.Context, conn net.Conn, secret []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
-	challenge, verdict := make([]byte, proofLen), make([]byte, 1)
+	challenge := make([]byte, proofLen)
+	verdict := make([]byte, 1)
 	_, err := io.ReadFull(conn, challenge)
 	if err == nil {
 		_, err = conn.Write(prove(secret, challenge))
@@ -99,7 +100,13 @@ func pass(ctx context.Context, conn net.Conn, secret []byte) error {
 // proof. Several goroutines call both functions at once. The listener starts to work with the first Accept.
 // Only Close ends it: ctx is for package panics.
 func Listener(ctx context.Context, l net.Listener, secrets func() [][]byte, onRefused func(from net.Addr)) net.Listener {
-	g := &gate{Listener: l, secrets: secrets, onRefused: onRefused, waiting: connlimit.NewPool(maxWaiting), results: make(chan result)}
+	g := &gate{
+		Listener:  l,
+		secrets:   secrets,
+		onRefused: onRefused,
+		waiting:   connlimit.NewPool(maxWaiting),
+		results:   make(chan result),
+	}
 	g.ctx, g.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	return g
 }
@@ -177,7 +184,8 @@ func (g *gate) check(conn net.Conn, leave func()) bool {
 	ctx, cancel := context.WithTimeout(g.ctx, Timeout)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	challenge, proof := make([]byte, proofLen), make([]byte, proofLen)
+	challenge := make([]byte, proofLen)
+	proof := make([]byte, proofLen)
 	rand.Read(challenge)
 	if _, err := conn.Write(challenge); err != nil {
 		return false

@@ -32,7 +32,14 @@ func (s *Syncer) Connections(own *frontends.Own, peers []cluster.Peer) (iter.Seq
 			if service == "" {
 				continue
 			}
-			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			info := dpr.FlowInfo{
+				Service: service,
+				Proto:   f.Proto,
+				FlowKey: f.FlowKey,
+				Inner:   f.Inner,
+				State:   f.State,
+				Idle:    f.Idle,
+			}
 			info.Unreplied = f.Unreplied
 			if f.Age > 0 {
 				info.Started = listed.Add(-f.Age)
@@ -55,7 +62,8 @@ func (s *Syncer) Connections(own *frontends.Own, peers []cluster.Peer) (iter.Seq
 // serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
 // services that share its port, the address at which it is served decides.
 func serviceOf(f *dpr.FlowRecord, services []dpr.Service) (name string) {
-	at, port := cmp.Or(f.Inner.Frontend, f.Frontend).Addr(), f.Frontend.Port()
+	at := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
+	port := f.Frontend.Port()
 	for i := range services {
 		s := &services[i]
 		if s.Proto != f.Proto || port < s.Port || port > max(s.Port, s.PortEnd) {

@@ -67,12 +67,25 @@ type Syncer struct {
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.
 func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call rpc.CallFunc, log *slog.Logger) *Syncer {
-	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue), synced: make(map[string]bool)}
+	return &Syncer{
+		engine:   engine,
+		datapath: path,
+		replies:  replies,
+		call:     call,
+		log:      log,
+		queues:   make(map[dpr.PeerID]*queue),
+		synced:   make(map[string]bool),
+	}
 }
 
 // Stats returns the counts since New.
 func (s *Syncer) Stats() QueryStats {
-	return QueryStats{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
+	return QueryStats{
+		Sent:     s.sent.Load(),
+		Resolved: s.resolved.Load(),
+		Gone:     s.gone.Load(),
+		Received: s.received.Load(),
+	}
 }
 
 // Keys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter

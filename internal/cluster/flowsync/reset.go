@@ -49,7 +49,8 @@ func (s *Syncer) OpenFlowsOf(peers map[string]bool) (flows Keys) {
 		return nil // reading all flows takes long
 	}
 	for f := range s.engine.Control().DescribeFlows(time.Now()) {
-		if peers[f.Peer] && (f.State == flowstate.Established || f.State == flowstate.Unconfirmed || f.State == flowstate.Closing) {
+		isOpen := f.State == flowstate.Established || f.State == flowstate.Unconfirmed || f.State == flowstate.Closing
+		if peers[f.Peer] && isOpen {
 			flows = append(flows, f.FlowKey)
 		}
 		if len(flows) == maxSolicited {
@@ -85,7 +86,9 @@ func (s *Syncer) Solicit(flows Keys) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sendACKs(flows)
-	s.repeats, s.solicited = append(s.repeats, flows[:min(len(flows), maxSolicited-len(s.repeats))]...), time.Now()
+	room := maxSolicited - len(s.repeats)
+	s.repeats = append(s.repeats, flows[:min(len(flows), room)]...)
+	s.solicited = time.Now()
 }
 
 // SolicitAgain sends the segments of Solicit once more, when it is time. They may be lost, and Linux ignores them for
@@ -104,7 +107,8 @@ func (s *Syncer) sendACKs(flows Keys) {
 		var batch []dpr.Packet
 		for _, f := range chunk {
 			for _, seq := range []uint32{0, 1 << 31} {
-				batch = append(batch, datapath.NewSegment(f.Frontend, f.Client, header.TCPFields{Seq: seq, Flags: header.ACK, Window: 1024}))
+				ack := header.TCPFields{Seq: seq, Flags: header.ACK, Window: 1024}
+				batch = append(batch, datapath.NewSegment(f.Frontend, f.Client, ack))
 			}
 		}
 		_, _ = s.replies.Write(batch) // if the device is gone, the router reports it

@@ -61,7 +61,8 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	list = groupFlows(flows)
 	for i, state := range states {
 		if state == flowstate.SocketOpening {
-			list = append(list, Group{GroupKey{Proto: dpr.TCP, Frontend: held[i].Frontend, State: flowstate.Established}, []netip.AddrPort{held[i].Client}})
+			key := GroupKey{Proto: dpr.TCP, Frontend: held[i].Frontend, State: flowstate.Established}
+			list = append(list, Group{GroupKey: key, Clients: []netip.AddrPort{held[i].Client}})
 		}
 	}
 	return list, err
@@ -70,7 +71,8 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 // Install gives the engine the flows that a peer serves, but only those of the requested frontends. It fails if there
 // are some, and the engine does not know the peer. An empty list counts as the peer's first, too.
 func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) bool {
-	peer, now := s.engine.Control().PeerID(host), time.Now()
+	peer := s.engine.Control().PeerID(host)
+	now := time.Now()
 	if peer == dpr.NoPeer && len(flows) > 0 { // which would mean that this host serves them
 		return false
 	}
@@ -81,8 +83,13 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 		}
 		for _, client := range g.Clients {
 			s.engine.Control().AddFlow(&dpr.FlowRecord{
-				Proto: g.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: g.Frontend}, State: g.State, Peer: peer,
-				SeenReply: g.SeenReply, Unreplied: g.Unreplied, ClientIdle: time.Duration(max(g.ClientIdle, 0)) * time.Second,
+				Proto:       g.Proto,
+				FlowKey:     dpr.FlowKey{Client: client, Frontend: g.Frontend},
+				State:       g.State,
+				Peer:        peer,
+				SeenReply:   g.SeenReply,
+				Unreplied:   g.Unreplied,
+				ClientIdle:  time.Duration(max(g.ClientIdle, 0)) * time.Second,
 				IsFirstNews: isFirstNews,
 			}, now)
 		}

@@ -25,7 +25,7 @@ func (o *Own) Counterparts(m *reports.Member) (list []dpr.Counterpart) {
 		}
 		ours := o.AsReported(service.Addrs)
 		for _, a := range report.Frontends {
-			mayClaim := slices.Contains(m.Frontends, a) // see FilterPeers
+			mayClaim := slices.Contains(m.Frontends, a) // FilterPeers has removed what the peer may not claim
 			if own, ok := subnet.Counterpart(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
 			}
@@ -41,7 +41,8 @@ func (o *Own) Shared(m *reports.Member) []netip.Addr {
 
 // PeerHas reports whether a peer offers any service at an address.
 func PeerHas(m *reports.Member, a netip.Addr) bool {
-	return !a.IsUnspecified() && slices.ContainsFunc(m.Services, func(r reports.ServiceReport) bool { return slices.Contains(r.Frontends, a) })
+	listsAddr := func(r reports.ServiceReport) bool { return slices.Contains(r.Frontends, a) }
+	return !a.IsUnspecified() && slices.ContainsFunc(m.Services, listsAddr)
 }
 
 // FindService returns what a member says about a service, or nil if it does not have it.

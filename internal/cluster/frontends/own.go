@@ -79,7 +79,12 @@ func (c *Config) Addrs() (list []netip.Addr) {
 // Offered iterates over the services that are not removed, each with its first range of ports.
 func (c *Config) Offered(yield func(*dpr.Service) bool) {
 	for i := range c.Services {
-		if s := &c.Services[i]; !s.Removed && (i == 0 || s.Name != c.Services[i-1].Name) && !yield(s) {
+		s := &c.Services[i]
+		isFirstRange := i == 0 || s.Name != c.Services[i-1].Name
+		if s.Removed || !isFirstRange {
+			continue
+		}
+		if !yield(s) {
 			return
 		}
 	}
@@ -108,7 +113,9 @@ func (o *Own) Reportable() []netip.Addr {
 func (o *Own) AsReported(addrs []netip.Addr) []netip.Addr {
 	list := slices.Clone(addrs)
 	for i, a := range list {
-		switch lacking := slices.Contains(o.withheld, a) || o.IsLost(a) && slices.Contains(o.seen, a); {
+		hadAndLost := o.IsLost(a) && slices.Contains(o.seen, a)
+		lacking := hadAndLost || slices.Contains(o.withheld, a)
+		switch {
 		case lacking && a.Is4():
 			list[i] = netip.IPv4Unspecified()
 		case lacking:

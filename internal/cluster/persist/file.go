@@ -31,7 +31,7 @@ func (k *Keeper) restore() {
 	switch {
 	case err == nil:
 		for i := range saved.Groups {
-			saved.Groups[i].Provisional = false // or this router's provisional templates, which are newer, would stay
+			saved.Groups[i].Provisional = false // or this router's own provisional templates, which are newer, would stay
 		}
 		k.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
 	case !errors.Is(err, fs.ErrNotExist):
@@ -44,10 +44,12 @@ func (k *Keeper) save() {
 	if !k.restored.Load() {
 		return
 	}
-	now, file := time.Now(), k.file
+	now := time.Now()
+	file := k.file
 	var err error
 	if list := slices.Collect(k.engine.Templates(now)); len(list) == 0 {
-		if err = os.Remove(file); errors.Is(err, fs.ErrNotExist) {
+		err = os.Remove(file)
+		if errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}
 	} else {

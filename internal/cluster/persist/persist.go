@@ -83,7 +83,14 @@ type Keeper struct {
 
 // New returns a Keeper for which no service is persistent. file may be empty.
 func New(engine *dpr.Engine, list ListFunc, call rpc.CallFunc, file string, log *slog.Logger) *Keeper {
-	k := &Keeper{engine: engine.Control(), list: list, call: call, file: file, log: log, persistent: make(chan struct{}, 1)}
+	k := &Keeper{
+		engine:     engine.Control(),
+		list:       list,
+		call:       call,
+		file:       file,
+		log:        log,
+		persistent: make(chan struct{}, 1),
+	}
 	k.Observe(State{Own: new(frontends.Own), Cluster: new(cluster.Output), Joining: true})
 	return k
 }
@@ -158,6 +165,8 @@ func (k *Keeper) renew(s *State) {
 		k.engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
 	}
 	k.save()
-	k.listed, k.listAt = began, began.Add(pauseFactor*time.Since(began))
-	k.listedIn, k.wasChanging = *s, isChanging
+	k.listed = began
+	k.listAt = began.Add(pauseFactor * time.Since(began))
+	k.listedIn = *s
+	k.wasChanging = isChanging
 }

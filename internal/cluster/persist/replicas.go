@@ -40,7 +40,7 @@ const (
 	maxFetchWait = 250 * time.Millisecond
 )
 
-// HandleCalls makes the Keeper respond to those of its peers.
+// HandleCalls makes the Keeper respond to its peers' calls.
 func (k *Keeper) HandleCalls(mux *http.ServeMux) {
 	rpc.Handle(mux, pathStoreTemplates, k.storeCopies)
 	rpc.Handle(mux, pathListTemplates, k.listTemplates)
@@ -90,27 +90,32 @@ func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.A
 // the peer shares the frontend.
 func (k *Keeper) storeCopies(_ context.Context, from string, groups []templateGroup) (none struct{}, err error) {
 	s := k.state.Load()
-	peer, own := s.Cluster.Peer(from), s.Own.Addrs()
+	peer := s.Cluster.Peer(from)
+	own := s.Own.Addrs()
 	if peer == nil || k.engine.PeerID(from) == dpr.NoPeer {
 		return none, errors.New("this host does not know the sender's addresses yet")
 	}
-	k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) })
+	isWanted := func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) }
+	k.mergeTemplates(groups, 0, isWanted)
 	return none, nil
 }
 
 // sendCopies sends the replica peers the templates that were used since they last got some, and returns the
 // time that it took to find these. Since it reads all templates, it also notes which hosts have bound clients.
 func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
-	began, s := time.Now(), k.state.Load()
+	began := time.Now()
+	s := k.state.Load()
 	if len(s.Persistence) == 0 {
 		return 0
 	}
-	replicas, addrs := findReplicaPeers(s), s.Own.Addrs()
+	replicas := findReplicaPeers(s)
+	addrs := s.Own.Addrs()
 	for i := range s.Cluster.Peers {
 		addrs = append(addrs, s.Cluster.Peers[i].Takeover.Addrs...)
 	}
 	if !maps.Equal(replicas.incarnations, k.incarnations) { // some have lost their copies, or get those of others
-		k.incarnations, k.sent = replicas.incarnations, make(map[string]time.Time)
+		k.incarnations = replicas.incarnations
+		k.sent = make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]choice.Template)
 	boundHosts := make(map[uint32]bool)
@@ -150,15 +155,24 @@ type replicaPeers struct {
 }
 
 func findReplicaPeers(s *State) replicaPeers {
-	h := replicaPeers{make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)}
+	h := replicaPeers{
+		incarnations: make(map[string]uint64),
+		byHash:       make(map[uint32]*cluster.Peer),
+		next:         make(map[string]*cluster.Peer),
+	}
 	for i := range s.Cluster.Peers {
 		p := &s.Cluster.Peers[i]
 		if p.State != cluster.Alive || p.Reported == reports.Joining {
 			continue
 		}
-		h.incarnations[p.ID], h.byHash[uint32(reports.HashHost(p.ID))] = p.Incarnation, p
+		h.incarnations[p.ID] = p.Incarnation
+		h.byHash[uint32(reports.HashHost(p.ID))] = p
 		for service := range s.Own.Offered {
-			if name := service.Name; isServing(p.Member, name) && (h.next[name] == nil || precedesInRing(p.ID, h.next[name].ID, s.Own.ID)) {
+			name := service.Name
+			if !isServing(p.Member, name) {
+				continue
+			}
+			if next := h.next[name]; next == nil || precedesInRing(p.ID, next.ID, s.Own.ID) {
 				h.next[name] = p
 			}
 		}
@@ -191,7 +205,9 @@ func (k *Keeper) sendTemplates(ctx context.Context, peer *reports.Member, list [
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	for chunk := range slices.Chunk(list, maxChunk) {
-		if err := k.call(ctx, rpc.Target{ID: peer.ID, Addr: peer.Node, Lane: rpc.ClientLane}, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
+		target := rpc.Target{ID: peer.ID, Addr: peer.Node, Lane: rpc.ClientLane}
+		groups := groupTemplates(chunk, time.Since(at))
+		if err := k.call(ctx, target, pathStoreTemplates, groups, nil); err != nil {
 			return err
 		}
 	}
@@ -217,7 +233,7 @@ type templateGroupKey struct {
 func groupTemplates(list []choice.Template, ago time.Duration) (groups []templateGroup) {
 	index := make(map[templateGroupKey]int)
 	for _, t := range list {
-		key := templateGroupKey{t.Service, t.Frontend, t.Host, t.Provisional}
+		key := templateGroupKey{Service: t.Service, Frontend: t.Frontend, Host: t.Host, Provisional: t.Provisional}
 		i, known := index[key]
 		if !known {
 			i = len(groups)
@@ -225,7 +241,8 @@ func groupTemplates(list []choice.Template, ago time.Duration) (groups []templat
 			groups = append(groups, templateGroup{templateGroupKey: key})
 		}
 		g := &groups[i]
-		g.Clients, g.Idle = append(g.Clients, t.Client), append(g.Idle, uint32((t.Idle+ago).Milliseconds()))
+		g.Clients = append(g.Clients, t.Client)
+		g.Idle = append(g.Idle, uint32((t.Idle + ago).Milliseconds()))
 	}
 	return groups
 }

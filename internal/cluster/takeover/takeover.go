@@ -172,7 +172,8 @@ func (s *Standby) SharesLink(owner, standby *reports.Member) bool {
 // ProbeAddrs returns those of an unreachable host's addresses that this host may take over, and that no
 // neighbour uses. It probes all at once, since each free one takes a timeout.
 func (s *Standby) ProbeAddrs(ctx context.Context, own *frontends.Own, owner reports.Member) (free []netip.Addr, ownerIsUp bool) {
-	link, permitted := s.network, s.permittedAddrs(own, owner)
+	link := s.network
+	permitted := s.permittedAddrs(own, owner)
 	free = make([]netip.Addr, len(permitted))
 	var probing panics.Group
 	for i, a := range permitted {
@@ -201,6 +202,10 @@ func (s *Standby) permittedAddrs(own *frontends.Own, owner reports.Member) []net
 		if subnet.Is(a) {
 			a = owner.Node.Addr() // a prefix is routed to its host
 		}
-		return s.moveAddr == nil && (!s.network.OnLinkPrefix(a).IsValid() || s.network.CheckProxy(a) != nil)
+		if s.moveAddr != nil {
+			return false // the hook can move any address
+		}
+		canProxy := s.network.OnLinkPrefix(a).IsValid() && s.network.CheckProxy(a) == nil
+		return !canProxy
 	})
 }

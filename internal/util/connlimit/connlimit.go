@@ -65,7 +65,8 @@ func (p *Pool) remove(s *slot) {
 		return
 	}
 	p.open = slices.Delete(p.open, i, i+1)
-	if *s.count--; *s.count == 0 {
+	*s.count--
+	if *s.count == 0 {
 		delete(p.perClient, s.client)
 	}
 }

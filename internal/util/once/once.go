@@ -26,7 +26,8 @@ func (m *Filter) IsNew(what string, now time.Time) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	last, before := m.last[what]
-	if m.last == nil || !before && len(m.last) == maxKinds {
+	wouldOverflow := !before && len(m.last) == maxKinds
+	if m.last == nil || wouldOverflow {
 		m.last = make(map[string]time.Time)
 	}
 	m.last[what] = now

@@ -93,7 +93,8 @@ var ErrAbandoned = errors.New("goroutines are stuck after the panic")
 // Finish is Wait for goroutines under a context of WithCancel. It returns what Caught returns. After a panic it waits
 // only for the given time, because the panic may have left a lock held; the error then wraps ErrAbandoned.
 func (g *Group) Finish(limit time.Duration) error {
-	ended, caught := make(chan struct{}), g.catcher.Load().caught
+	ended := make(chan struct{})
+	caught := g.catcher.Load().caught
 	go func() {
 		defer close(ended)
 		g.running.Wait()
