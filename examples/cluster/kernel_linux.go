@@ -101,7 +101,12 @@ func (c *kernelCluster) router(i int) launch.Role {
 
 // startServer starts a host's web server.
 func (c *kernelCluster) startServer(h *lab.Host) (*launch.Child, error) {
-	r := &serverRole{Network: "tcp", Address: fmt.Sprint(":", servicePort), ServiceTime: c.o.ServiceTime, Slots: c.o.Slots}
+	r := &serverRole{
+		Network:     "tcp",
+		Address:     fmt.Sprint(":", servicePort),
+		ServiceTime: c.o.ServiceTime,
+		Slots:       c.o.Slots,
+	}
 	switch c.o.Server {
 	case "nginx":
 		return c.startBehindNginx(h, r)
@@ -110,7 +115,8 @@ func (c *kernelCluster) startServer(h *lab.Host) (*launch.Child, error) {
 		if err != nil {
 			return nil, err
 		}
-		h, r.Address = container, fmt.Sprint(":", containerPort)
+		h = container
+		r.Address = fmt.Sprint(":", containerPort)
 	}
 	return c.Start(h, r)
 }
@@ -127,7 +133,8 @@ func (c *kernelCluster) startBehindNginx(h *lab.Host, r *serverRole) (*launch.Ch
 	if err != nil {
 		return nil, err
 	}
-	r.Network, r.Address = "unix", filepath.Join(dir, "socket")
+	r.Network = "unix"
+	r.Address = filepath.Join(dir, "socket")
 	if _, err := c.Start(h, r); err != nil {
 		return nil, err
 	}

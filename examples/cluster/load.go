@@ -44,7 +44,8 @@ func (w *workload) arrivals() (list []sim.Arrival, last time.Duration, err error
 		if n%w.Clients == w.Client {
 			list = append(list, a)
 		}
-		if n++; n == w.Requests {
+		n++
+		if n == w.Requests {
 			break
 		}
 	}
@@ -77,7 +78,14 @@ const requestTimeout = 30 * time.Second
 
 func newLoad(w workload, dial dialer, dns *resolver) (*load, error) {
 	requests, round, err := w.arrivals()
-	return &load{workload: w, dial: dial, requests: requests, round: round, resolver: dns, dialled: make([]atomic.Int64, len(w.Targets))}, err
+	return &load{
+		workload: w,
+		dial:     dial,
+		requests: requests,
+		round:    round,
+		resolver: dns,
+		dialled:  make([]atomic.Int64, len(w.Targets)),
+	}, err
 }
 
 // arrival returns the client's n-th request, if it has so many.

@@ -159,7 +159,8 @@ func (s *screen) runOnce(ctx context.Context, build builder, o *options, before 
 // resultOf returns the final result of a run.
 func resultOf(c cluster, o *options) *result {
 	r := c.result()
-	r.Policy, r.Imbalance = o.Policy, imbalance(r.Hosts)
+	r.Policy = o.Policy
+	r.Imbalance = imbalance(r.Hosts)
 	r.LatencyMS = summarize(r.latencies)
 	return r
 }

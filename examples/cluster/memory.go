@@ -98,7 +98,8 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		return err
 	}
 	c.Go(func(ctx context.Context) error { return server.serve(ctx, ln) })
-	c.routers, c.servers = append(c.routers, n), append(c.servers, server)
+	c.routers = append(c.routers, n)
+	c.servers = append(c.servers, server)
 	return nil
 }
 
@@ -110,7 +111,14 @@ func newGossip(h *inmem.Host, r *routerRole, t reports.TransportConfig) (reports
 		return nil, err
 	}
 	g, err := gossip.New(gossip.Config{
-		Table: t.Table, Keys: t.Keys, Logger: t.Logger, Conn: conn, Listener: ln, Advertise: addr, Seeds: t.Peers, Dial: h.DialTCP,
+		Table:     t.Table,
+		Keys:      t.Keys,
+		Logger:    t.Logger,
+		Conn:      conn,
+		Listener:  ln,
+		Advertise: addr,
+		Seeds:     t.Peers,
+		Dial:      h.DialTCP,
 	})
 	if err != nil {
 		return nil, errors.Join(err, conn.Close(), ln.Close())

@@ -35,7 +35,8 @@ const (
 func address(ipv6 bool, g group, i int) netip.Addr {
 	if ipv6 {
 		a := netip.MustParseAddr("2001:db8::").As16()
-		a[13], a[15] = byte(g), byte(i+1)
+		a[13] = byte(g)
+		a[15] = byte(i + 1)
 		return netip.AddrFrom16(a)
 	}
 	return netip.AddrFrom4([4]byte{198, 18, byte(g), byte(i + 1)})

@@ -53,7 +53,8 @@ func (r *resolver) nextHost(ctx context.Context, hosts []netip.AddrPort) (int, e
 		if err != nil {
 			return 0, err
 		}
-		r.addrs, r.until = addrs, now.Add(dnsTTL)
+		r.addrs = addrs
+		r.until = now.Add(dnsTTL)
 	}
 	r.next++
 	addr := r.addrs[r.next%len(r.addrs)].Unmap()

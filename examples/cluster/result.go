@@ -69,7 +69,8 @@ func summarize(all []time.Duration) latencies {
 func imbalance(hosts []hostResult) float64 {
 	most, sum := 0, 0
 	for _, h := range hosts {
-		most, sum = max(most, h.Served), sum+h.Served
+		most = max(most, h.Served)
+		sum += h.Served
 	}
 	if sum == 0 {
 		return 0

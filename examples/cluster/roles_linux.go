@@ -27,7 +27,8 @@ func (r *routerRole) Run(ctx context.Context) error {
 	cfg.Datapath = r.Datapath
 	cfg.NoPin = true // the namespaces end with the example
 	if r.Gossip {
-		cfg.Peers, cfg.Transport = r.seeds(), gossip.New(gossip.Config{})
+		cfg.Peers = r.seeds()
+		cfg.Transport = gossip.New(gossip.Config{})
 	}
 	cfg.RequireRouter = true
 	n, err := node.Start(cfg)

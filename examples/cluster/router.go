@@ -40,8 +40,15 @@ func (o *options) router(i int) *routerRole {
 		level = slog.LevelInfo
 	}
 	return &routerRole{
-		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(reports.DefaultPort, 0), Key: clusterKey, Policy: o.Policy,
-		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS, LogLevel: level,
+		ID:       hostName(i),
+		Addr:     address(o.IPv6, hosts, i),
+		Peers:    o.hostAddrs(reports.DefaultPort, 0),
+		Key:      clusterKey,
+		Policy:   o.Policy,
+		Datapath: node.Datapath(o.Datapath),
+		Gossip:   o.Gossip == "memberlist",
+		DNS:      o.DNS,
+		LogLevel: level,
 	}
 }
 

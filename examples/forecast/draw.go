@@ -30,7 +30,8 @@ func (r *replay) savePlot(file string) error {
 		}
 		if f, ok := r.forecasts[i]; ok {
 			expected = append(expected, plotter.XY{X: x, Y: f.Mean})
-			upper, lower = append(upper, plotter.XY{X: x, Y: f.Band95[1]}), append(lower, plotter.XY{X: x, Y: f.Band95[0]})
+			upper = append(upper, plotter.XY{X: x, Y: f.Band95[1]})
+			lower = append(lower, plotter.XY{X: x, Y: f.Band95[0]})
 		}
 	}
 	slices.Reverse(lower)
@@ -38,7 +39,8 @@ func (r *replay) savePlot(file string) error {
 	if err != nil {
 		return fmt.Errorf("-plot: %w", err)
 	}
-	band.Color, band.LineStyle.Width = color.NRGBA{86, 180, 233, 90}, 0
+	band.Color = color.NRGBA{86, 180, 233, 90}
+	band.LineStyle.Width = 0
 	p.Add(band)
 	p.Legend.Add("95 % band", band)
 	for i, l := range []struct {
@@ -53,7 +55,8 @@ func (r *replay) savePlot(file string) error {
 		p.Add(line)
 		p.Legend.Add(l.name, line)
 	}
-	p.Y.Min, p.Y.Max = 0, 1.2*p.Y.Max // room for the legend
+	p.Y.Min = 0
+	p.Y.Max = 1.2 * p.Y.Max // room for the legend
 	return chart.Save(file, []*plot.Plot{p}, r.caption()...)
 }
 
@@ -108,7 +111,8 @@ func (r *replay) dailyMeans(daysEarlier int) string {
 // (-) and the band of 95 % (.).
 func (r *replay) printChart(out io.Writer) {
 	const rows = 20
-	from, top := r.lastDays(), math.SmallestNonzeroFloat32
+	from := r.lastDays()
+	top := math.SmallestNonzeroFloat32
 	columns := len(r.means) - from
 	for i := from; i < len(r.means); i++ {
 		top = max(top, r.forecasts[i].Band95[1], r.means[i])

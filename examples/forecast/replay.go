@@ -60,7 +60,8 @@ func newReplay(seen []observation) (*replay, error) {
 // run forecasts each day after the first four weeks, or after the first half if there are fewer than
 // eight weeks. It trains the model once a week, which takes seconds, and says so on progress.
 func (r *replay) run(ctx context.Context, progress io.Writer) error {
-	days, next := len(r.means)/r.perDay, 0
+	days := len(r.means) / r.perDay
+	next := 0
 	var m *forecast.Model
 	learned := 0
 	for today := min(28, days/2); today*r.perDay < len(r.means); today++ {
@@ -108,7 +109,8 @@ func (r *replay) smooth(from int) []float64 {
 	sum, n := 0.0, 0.0
 	for _, v := range past {
 		if !math.IsNaN(v) {
-			sum, n = sum+v, n+1
+			sum += v
+			n++
 		}
 	}
 	unit := max(sum/n/3, math.SmallestNonzeroFloat32) // avoids the logarithm of 0

@@ -66,7 +66,9 @@ func connectInCluster() (api, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: run this program in a pod, as its manifest does", err)
 	}
-	config.UserAgent, config.QPS, config.Burst = ownName, 20, 40
+	config.UserAgent = ownName
+	config.QPS = 20
+	config.Burst = 40
 	scheme := runtime.NewScheme()
 	if err := errors.Join(corev1.AddToScheme(scheme), appsv1.AddToScheme(scheme), discoveryv1.AddToScheme(scheme)); err != nil {
 		return nil, err
@@ -74,7 +76,8 @@ func connectInCluster() (api, error) {
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	var errs []error
 	connect := func(path string, group schema.GroupVersion) *rest.RESTClient {
-		config.APIPath, config.GroupVersion = path, &group
+		config.APIPath = path
+		config.GroupVersion = &group
 		c, err := rest.RESTClientFor(rest.CopyConfig(config))
 		errs = append(errs, err)
 		return c
@@ -90,9 +93,13 @@ func (c *client) watch(ctx, starting context.Context, changed func()) error {
 	var synced []cache.InformerSynced
 	mirror := func(from *rest.RESTClient, resource, namespace string, which fields.Selector, kind runtime.Object) cache.Store {
 		store, informer := cache.NewInformerWithOptions(cache.InformerOptions{
-			ListerWatcher: cache.NewListWatchFromClient(from, resource, namespace, which), ObjectType: kind, Transform: dropUnused,
+			ListerWatcher: cache.NewListWatchFromClient(from, resource, namespace, which),
+			ObjectType:    kind,
+			Transform:     dropUnused,
 			Handler: cache.ResourceEventHandlerFuncs{
-				AddFunc: func(any) { changed() }, UpdateFunc: func(_, _ any) { changed() }, DeleteFunc: func(any) { changed() },
+				AddFunc:    func(any) { changed() },
+				UpdateFunc: func(_, _ any) { changed() },
+				DeleteFunc: func(any) { changed() },
 			},
 		})
 		go informer.RunWithContext(ctx)

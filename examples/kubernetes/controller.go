@@ -72,7 +72,8 @@ func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config
 	if c.api, err = c.connect(); err != nil {
 		return base, err
 	}
-	c.base, c.changed = base, make(chan struct{}, 1)
+	c.base = base
+	c.changed = make(chan struct{}, 1)
 	watching, stop := context.WithCancel(context.WithoutCancel(ctx)) // close needs the latest news
 	c.stopWatching = stop
 	if err := c.api.watch(watching, ctx, c.wake); err != nil {
@@ -87,7 +88,8 @@ func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config
 	case len(addrsOf(c.self)) == 0:
 		return base, fmt.Errorf("Node %s has no InternalIP: give kubelet one with --node-ip", c.name)
 	}
-	c.base.ID, c.base.Addr = shorten(c.name), addrsOf(c.self)[0]
+	c.base.ID = shorten(c.name)
+	c.base.Addr = addrsOf(c.self)[0]
 	if len(base.Keys) == 0 {
 		secret, err := c.api.fetchSecret(ctx)
 		if err != nil {
@@ -107,7 +109,13 @@ func (c *controller) ReportFailure(ctx context.Context, failure error) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
-	pod := corev1.ObjectReference{APIVersion: "v1", Kind: "Pod", Namespace: os.Getenv("POD_NAMESPACE"), Name: os.Getenv("POD_NAME"), UID: types.UID(os.Getenv("POD_UID"))}
+	pod := corev1.ObjectReference{
+		APIVersion: "v1",
+		Kind:       "Pod",
+		Namespace:  os.Getenv("POD_NAMESPACE"),
+		Name:       os.Getenv("POD_NAME"),
+		UID:        types.UID(os.Getenv("POD_UID")),
+	}
 	why := strings.ReplaceAll(failure.Error(), "\n", " ") // kubectl shows only the first line
 	return a.createEvent(ctx, newEvent(pod, refuse(reasonFailed, "The router cannot run: %s", why)))
 }
@@ -215,7 +223,8 @@ func (c *controller) apply(p plan, reconfigure func(node.Config) error) error {
 	}
 	for _, o := range pending {
 		if err := try(append(taken, o)); err != nil {
-			o.routed, o.refusal = nil, explainRejection(err)
+			o.routed = nil
+			o.refusal = explainRejection(err)
 			continue
 		}
 		taken = append(taken, o)
@@ -286,7 +295,8 @@ var errNoPod = errors.New("no pod of the Service is ready on this node")
 // service returns what the router gets. The weight follows the API, so it can fall as soon as a pod begins to
 // terminate. The check follows kube-proxy, which drops a Service's packets until its rules have a pod.
 func (b routedService) service() node.Service {
-	weight, check := 0, health.Check(func(context.Context) error { return errNoPod })
+	weight := 0
+	check := health.Check(func(context.Context) error { return errNoPod })
 	if b.listed {
 		weight = b.pods
 	}
@@ -312,7 +322,11 @@ func (c *controller) close() error {
 	}
 	defer c.stopWatching()
 	now := c.read()
-	if !c.opened || now.daemonSet != nil && selectPeers(now.nodes, c.selector)[c.base.ID] != nil {
+	if !c.opened {
+		return nil
+	}
+	expectsSuccessor := now.daemonSet != nil && selectPeers(now.nodes, c.selector)[c.base.ID] != nil
+	if expectsSuccessor {
 		return nil
 	}
 	cfg := c.configure(c.applied)

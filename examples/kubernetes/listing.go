@@ -38,11 +38,14 @@ type outage struct {
 
 // findOutages returns the outages of all selected nodes. Those that were there before keep their beginning.
 func (p *plan) findOutages(before map[listing]outage) map[listing]outage {
-	outages, now := make(map[listing]outage), time.Now()
+	outages := make(map[listing]outage)
+	now := time.Now()
 	for _, o := range p.offers {
 		for id, n := range p.peers {
-			key, isListed := listing{keyOf(o.service), id}, len(entriesOf(o.service, n)) > 0
-			if was, why := before[key], p.whyUnserved(o, id); why != "" {
+			key := listing{keyOf(o.service), id}
+			isListed := len(entriesOf(o.service, n)) > 0
+			was := before[key]
+			if why := p.whyUnserved(o, id); why != "" {
 				outages[key] = outage{cmp.Or(was.first, now), now, why, isListed}
 			} else if !isListed && o.pods[id] == (podCount{}) && now.Sub(was.last) < listAfter {
 				outages[key] = outage{was.first, was.last, was.why, isListed}
@@ -139,7 +142,8 @@ func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omis
 	var causes []*refusal
 	isDrained := p.status.Drain&node.StopServing != 0
 	for id, n := range p.peers {
-		isSelf, entries := id == p.status.ID, entriesOf(o.service, n)
+		isSelf := id == p.status.ID
+		entries := entriesOf(o.service, n)
 		out, isOut := p.outages[listing{keyOf(o.service), id}]
 		switch {
 		case isSelf && o.refusal != nil:
@@ -156,7 +160,11 @@ func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omis
 			ingress = append(ingress, entries...)
 		default:
 			for _, a := range o.addrs {
-				ingress = append(ingress, corev1.LoadBalancerIngress{IP: a.String(), IPMode: new(corev1.LoadBalancerIPModeVIP), Ports: portStatus(o.service)})
+				ingress = append(ingress, corev1.LoadBalancerIngress{
+					IP:     a.String(),
+					IPMode: new(corev1.LoadBalancerIPModeVIP),
+					Ports:  portStatus(o.service),
+				})
 			}
 		}
 	}

@@ -120,8 +120,10 @@ type planner struct {
 // makePlan returns this node's plan. It changes nothing.
 func (c *controller) makePlan(now cluster, status node.Status) plan {
 	p := &planner{
-		controller: c, plan: plan{peers: selectPeers(now.nodes, c.selector), routers: make(map[string]*corev1.Pod), status: status},
-		endpoints: make(map[string][]*discoveryv1.EndpointSlice), claims: make(map[port][]*corev1.Service),
+		controller: c,
+		plan:       plan{peers: selectPeers(now.nodes, c.selector), routers: make(map[string]*corev1.Pod), status: status},
+		endpoints:  make(map[string][]*discoveryv1.EndpointSlice),
+		claims:     make(map[port][]*corev1.Service),
 	}
 	p.isReporting = make(map[string]bool)
 	for _, h := range status.Hosts {
@@ -161,7 +163,9 @@ func selectPeers(nodes []*corev1.Node, selector nodeaffinity.RequiredNodeAffinit
 
 func (p *planner) isOurs(s *corev1.Service) bool {
 	class := ptr.Deref(s.Spec.LoadBalancerClass, "")
-	return s.Spec.Type == corev1.ServiceTypeLoadBalancer && (class == ownName || class == "" && p.takesClassless)
+	isOursByDefault := class == "" && p.takesClassless
+	hasOurClass := class == ownName || isOursByDefault
+	return s.Spec.Type == corev1.ServiceTypeLoadBalancer && hasOurClass
 }
 
 func keyOf(s *corev1.Service) string { return s.Namespace + "/" + s.Name }
@@ -243,9 +247,11 @@ func familyOf(a netip.Addr) corev1.IPFamily {
 // fill decides about a Service, and claims its ports if it is served.
 func (p *planner) fill(o *offer) {
 	s := o.service
-	o.addrs = slices.DeleteFunc(addrsOf(p.self), func(a netip.Addr) bool { return !slices.Contains(s.Spec.IPFamilies, familyOf(a)) })
+	isOfOtherFamily := func(a netip.Addr) bool { return !slices.Contains(s.Spec.IPFamilies, familyOf(a)) }
+	o.addrs = slices.DeleteFunc(addrsOf(p.self), isOfOtherFamily)
 	o.pods = p.countPods(s)
-	if o.refusal = p.check(o); o.refusal == nil {
+	o.refusal = p.check(o)
+	if o.refusal == nil {
 		o.routed = p.listRouted(o)
 		p.claimPorts(s)
 	}
@@ -274,7 +280,8 @@ func (p *planner) check(o *offer) *refusal {
 }
 
 func (p *planner) listRouted(o *offer) (services []routedService) {
-	s, here := o.service, o.pods[p.base.ID]
+	s := o.service
+	here := o.pods[p.base.ID]
 	common := routedService{
 		addrs: o.addrs, pods: here.ready, persistence: persistenceOf(s),
 		listed: len(entriesOf(s, p.self)) > 0,
@@ -287,12 +294,15 @@ func (p *planner) listRouted(o *offer) (services []routedService) {
 		suffix string
 	}{{corev1.ProtocolTCP, ""}, {corev1.ProtocolUDP, ".udp"}} {
 		b := common
-		b.name, b.proto = shorten(s.Name+"."+s.Namespace+kind.suffix), protocols[kind.proto]
+		b.name = shorten(s.Name + "." + s.Namespace + kind.suffix)
+		b.proto = protocols[kind.proto]
 		// Terminating pods count until a ready one can take their place. That is a moment after the API calls it ready.
-		if here.ready == 0 && !slices.ContainsFunc(p.usablePeers(b.name), func(id string) bool { return o.pods[id].ready > 0 }) {
+		hasReadyPod := func(id string) bool { return o.pods[id].ready > 0 }
+		if here.ready == 0 && !slices.ContainsFunc(p.usablePeers(b.name), hasReadyPod) {
 			b.pods = here.terminating
 		}
-		if b.ports = listRanges(s, kind.proto); len(b.ports) > 0 {
+		b.ports = listRanges(s, kind.proto)
+		if len(b.ports) > 0 {
 			services = append(services, b)
 		}
 	}
@@ -373,7 +383,8 @@ func (p *planner) hasHostNetworkPod(s *corev1.Service, what port) bool {
 
 // countPods counts a Service's pods on each node. A pod may be in several slices, such as one for each family.
 func (p *planner) countPods(s *corev1.Service) map[string]podCount {
-	counts, seen := make(map[string]podCount), make(map[string]bool)
+	counts := make(map[string]podCount)
+	seen := make(map[string]bool)
 	for _, slice := range p.endpoints[keyOf(s)] {
 		for _, e := range slice.Endpoints {
 			name := strings.Join(e.Addresses, " ") // of an endpoint that was made by hand
@@ -392,7 +403,8 @@ func (p *planner) countPods(s *corev1.Service) map[string]podCount {
 			default:
 				continue
 			}
-			counts[id], seen[name] = count, true
+			counts[id] = count
+			seen[name] = true
 		}
 	}
 	return counts

@@ -104,7 +104,9 @@ func (p *publisher) reportRefusal(ctx context.Context, s *corev1.Service, r *ref
 // newEvent returns an Event whose name follows from its content, so that nodes that agree create only one.
 // Nodes notice an outage at slightly different times, so only the minute of its beginning counts.
 func newEvent(about corev1.ObjectReference, r *refusal) *corev1.Event {
-	sum, now := sha256.Sum256(fmt.Append(nil, about.UID, r.message, r.began.Truncate(time.Minute).Unix())), metav1.Now()
+	minute := r.began.Truncate(time.Minute).Unix()
+	sum := sha256.Sum256(fmt.Append(nil, about.UID, r.message, minute))
+	now := metav1.Now()
 	return &corev1.Event{
 		ObjectMeta:     metav1.ObjectMeta{Name: fmt.Sprintf("%s.%x", about.Name, sum[:8]), Namespace: about.Namespace},
 		InvolvedObject: about, Type: corev1.EventTypeWarning, Reason: r.reason, Message: r.message,

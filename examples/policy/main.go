@@ -62,7 +62,8 @@ func main() {
 // second host.
 func simulateDay(w io.Writer, policy lb.Policy) {
 	fmt.Fprintln(w, "hour     a    b    c    d")
-	hosts, conns := make([]lb.Host, 4), make([]atomic.Int32, 4)
+	hosts := make([]lb.Host, 4)
+	conns := make([]atomic.Int32, 4)
 	for i := range hosts {
 		hosts[i] = lb.Host{ID: string(rune('a' + i)), Weight: 1, Live: lb.GaugeOf(&conns[i])}
 	}
@@ -74,7 +75,8 @@ func simulateDay(w io.Writer, policy lb.Policy) {
 		for len(open) > want { // any of them ends
 			i := random.IntN(len(open))
 			conns[open[i]].Add(-1)
-			open[i], open = open[len(open)-1], open[:len(open)-1]
+			open[i] = open[len(open)-1]
+			open = open[:len(open)-1]
 		}
 		for len(open) < want {
 			h := 1

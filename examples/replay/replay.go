@@ -209,7 +209,8 @@ func (r *replay) flowState(data []byte) (state string, known bool) {
 	}
 	client, frontend := h.Source(), h.Destination()
 	if h.IsICMPError() && quote.ParseQuote(header.ICMP(data[h.L4:h.Len]).Body()) == header.OK {
-		h, client, frontend = quote, quote.Destination(), quote.Source()
+		h = quote
+		client, frontend = quote.Destination(), quote.Source()
 	}
 	for f := range r.engine.Flows() {
 		if f.Client == client && f.Frontend == frontend && r.proto(f.Service) == dpr.Proto(h.Proto) {
@@ -275,9 +276,11 @@ func describeChanges(in []byte, p *dpr.Packet) string {
 		return "with: " + describeReply(out)
 	}
 	var list []string
-	fields, body := fields4, 20
+	fields := fields4
+	body := 20
 	if out[0]>>4 == 6 {
-		fields, body = fields6, 40
+		fields = fields6
+		body = 40
 	}
 	for _, f := range fields {
 		if was, is := in[f.at:f.at+f.size], out[f.at:f.at+f.size]; !bytes.Equal(was, is) {

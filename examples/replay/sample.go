@@ -46,7 +46,8 @@ func writeSample(w io.Writer) error {
 			gopacket.SerializeLayers(buf, gopacket.SerializeOptions{FixLengths: true, ComputeChecksums: true}, ip, &tcp))
 		packet := buf.Bytes()
 		now = now.Add(time.Millisecond)
-		err = errors.Join(err, capture.WritePacket(gopacket.CaptureInfo{Timestamp: now, CaptureLength: len(packet), Length: len(packet)}, packet))
+		info := gopacket.CaptureInfo{Timestamp: now, CaptureLength: len(packet), Length: len(packet)}
+		err = errors.Join(err, capture.WritePacket(info, packet))
 	}
 	client := func(n byte) net.TCPAddr { return net.TCPAddr{IP: net.IP{203, 0, 113, n}, Port: 40000} }
 	here := net.TCPAddr{IP: net.IP{198, 51, 100, 1}, Port: 80}

@@ -69,7 +69,8 @@ func plotCatalogue(s *catalogue.Study, rows [][]catalogue.Result) error {
 		if err != nil {
 			return fmt.Errorf("plot %s: %w", s.Plot, err)
 		}
-		bars.Color, bars.LineStyle.Width = chart.Colours[k%len(chart.Colours)], 0
+		bars.Color = chart.Colours[k%len(chart.Colours)]
+		bars.LineStyle.Width = 0
 		bars.Offset = width * vg.Length(float64(k)-float64(len(s.Cases)-1)/2)
 		out.Add(bars)
 		out.Legend.Add(caseName(c), bars)

@@ -122,7 +122,8 @@ func (f *figure) nameOf(field, value string) string {
 func (f *figure) panels(s *study, results []sim.Result) (panels []panel, err error) {
 	for i := range results {
 		r := &results[i]
-		title, name := f.Title, ""
+		title := f.Title
+		name := ""
 		for _, a := range s.Sweep {
 			switch value := r.Scenario.Get(a.Field); a.Field {
 			case f.X:
@@ -145,12 +146,14 @@ func (f *figure) panels(s *study, results []sim.Result) (panels []panel, err err
 func addPoints(panels []panel, title, name string, points plotter.XYs) []panel {
 	at := slices.IndexFunc(panels, func(p panel) bool { return p.title == title })
 	if at < 0 {
-		at, panels = len(panels), append(panels, panel{title: title})
+		at = len(panels)
+		panels = append(panels, panel{title: title})
 	}
 	p := &panels[at]
 	k := slices.IndexFunc(p.curves, func(c curve) bool { return c.name == name })
 	if k < 0 {
-		k, p.curves = len(p.curves), append(p.curves, curve{name: name})
+		k = len(p.curves)
+		p.curves = append(p.curves, curve{name: name})
 	}
 	p.curves[k].points = append(p.curves[k].points, points...)
 	return panels
@@ -221,14 +224,16 @@ func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", c.name, err)
 		}
-		line.Color, line.Width = chart.Colours[i%len(chart.Colours)], vg.Points(1.2)
+		line.Color = chart.Colours[i%len(chart.Colours)]
+		line.Width = vg.Points(1.2)
 		if i >= len(chart.Colours) {
 			line.Dashes = []vg.Length{vg.Points(3), vg.Points(2)}
 		}
 		out.Add(line)
 		out.Legend.Add(c.name, line)
 	}
-	if f.Log && (min(out.X.Min, out.Y.Min) <= 0 || out.X.Min == out.X.Max || out.Y.Min == out.Y.Max) {
+	unfitForLog := min(out.X.Min, out.Y.Min) <= 0 || out.X.Min == out.X.Max || out.Y.Min == out.Y.Max
+	if f.Log && unfitForLog {
 		return nil, errors.New("logarithmic axes need values that differ and are above 0: plot without log")
 	}
 	return out, nil

@@ -81,7 +81,8 @@ func (m *scalingPoint) measure() {
 		loads = append(loads, float64(load))
 	}
 	mean, sd := stat.MeanStdDev(loads, nil)
-	m.load, m.stdErr = mean, stat.StdErr(sd, float64(len(loads)))
+	m.load = mean
+	m.stdErr = stat.StdErr(sd, float64(len(loads)))
 }
 
 func printMeans(out io.Writer, means []scalingPoint) {

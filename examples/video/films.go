@@ -63,7 +63,8 @@ const maxFile = 5 << 20
 
 // makeFilm generates an HLS playlist and its segments, of one second each.
 func makeFilm(i int) film {
-	f, list := film{}, "#EXTM3U\n#EXT-X-VERSION:3\n#EXT-X-TARGETDURATION:1\n"
+	f := film{}
+	list := "#EXTM3U\n#EXT-X-VERSION:3\n#EXT-X-TARGETDURATION:1\n"
 	for k := range segments {
 		name := fmt.Sprintf("part%d.ts", k)
 		list += "#EXTINF:1,\n" + name + "\n"

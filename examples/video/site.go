@@ -176,7 +176,8 @@ func (s *site) countViewer(c net.Conn, now http.ConnState) {
 // getFilm returns a film, and copies it from a peer if necessary.
 func (s *site) getFilm(ctx context.Context, v int) (film, error) {
 	s.mu.Lock()
-	f, wait := s.films[v], s.copying[v]
+	f := s.films[v]
+	wait := s.copying[v]
 	var from []string
 	if f == nil && wait == nil {
 		wait = make(chan struct{})
@@ -214,7 +215,8 @@ func (s *site) holders(v int) []string {
 func (s *site) fetch(v int, from []string, done chan struct{}) {
 	var f film
 	for _, host := range from {
-		if f = s.fetchFrom(host, v); f != nil {
+		f = s.fetchFrom(host, v)
+		if f != nil {
 			break
 		}
 	}
@@ -333,7 +335,11 @@ func (s *site) applyPlan(ctx context.Context) {
 		for v, f := range st {
 			demand[v].Demand += float64(f.Viewers)
 		}
-		all = append(all, placement.Host{MaxObjects: max(s.capacity(), len(st)), MaxConns: streams, Objects: st.objects()})
+		all = append(all, placement.Host{
+			MaxObjects: max(s.capacity(), len(st)),
+			MaxConns:   streams,
+			Objects:    st.objects(),
+		})
 	}
 	steps, err := placement.Plan(demand, all, placement.Options{})
 	if err != nil {
@@ -351,7 +357,8 @@ func (s *site) applyPlan(ctx context.Context) {
 	}
 	for _, c := range steps.Spare {
 		if f := s.films[int(c.Object)-firstPort]; names[c.Host] == s.id && f != nil {
-			f.worth, f.spare = c.Value, !f.original && c.Value < 0.1
+			f.worth = c.Value
+			f.spare = !f.original && c.Value < 0.1
 		}
 	}
 	s.prune()
@@ -364,7 +371,10 @@ func (s *site) prune() {
 	for len(s.films) > s.capacity() {
 		victim := -1
 		for v, f := range s.films {
-			if !f.original && s.viewers[v] == 0 && (victim < 0 || f.worth < s.films[victim].worth) {
+			if f.original || s.viewers[v] != 0 {
+				continue
+			}
+			if victim < 0 || f.worth < s.films[victim].worth {
 				victim = v
 			}
 		}
