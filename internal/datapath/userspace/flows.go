@@ -70,7 +70,13 @@ func (d *Flows) Load() error {
 // room for new flows.
 func (d *Flows) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	loaded := d.journal.countPending() + d.ownSessions
-	needed := max(loaded, 2*d.ownSessions) // UDP's share is half of the table
+	udpFlows := d.ownSessions
+	for id := range d.journal.listPending() {
+		if id.proto == dpr.UDP {
+			udpFlows++
+		}
+	}
+	needed := max(loaded, 2*udpFlows) // UDP's share is half of the table
 	if needed > cmp.Or(cfg.MaxFlows, dpr.DefaultMaxFlows) {
 		cfg.MaxFlows = needed + needed/4
 	}
@@ -118,15 +124,26 @@ func (d *Flows) adoptAnswered() {
 	}
 	d.wasAway.Store(false)
 	shortFlows, sessions, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
-	flows := d.recordsOf(sessions)
-	// The kernel may list more flows than fit. Sessions may take all of UDP's share, and short flows only free room.
+	now := time.Now()
 	usage := d.Engine.Control().Usage()
-	free := usage[flowcount.Flows].Limit - usage[flowcount.Flows].Used - d.journal.countPending()
-	room := min(usage[flowcount.UDPFlows].Limit, max(len(flows), free))
+	udpRoom := usage[flowcount.UDPFlows].Limit - usage[flowcount.UDPFlows].Used
+	// Flows that could be evicted take room, too: inherited connections are among them until they are confirmed.
+	free := usage[flowcount.Flows].Limit - d.journal.countPending()
+	for known := range d.Engine.Control().DescribeFlows(now) {
+		free--
+		if known.Proto == dpr.UDP {
+			answeredAs := cmp.Or(known.Inner, known.FlowKey)
+			delete(sessions, answeredAs)
+			delete(shortFlows, answeredAs)
+		}
+	}
+
+	// The kernel may list more flows than fit. Sessions may take all of UDP's share, and short flows only free room.
+	flows := d.recordsOf(sessions)
+	room := max(min(udpRoom, max(len(flows), free)), 0)
 	flows = append(flows, d.recordsOf(shortFlows)...)
 	flows = flows[:min(len(flows), room)]
 	slices.SortFunc(flows, longestIdleFirst)
-	now := time.Now()
 	for _, f := range flows {
 		d.Engine.Control().AddFlow(f, now)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // answeringTuples is a kernel that has noted UDP flows.
@@ -20,7 +21,7 @@ type answeringTuples struct {
 }
 
 func (a *answeringTuples) Answered() (shortFlows, sessions steer.TimesLeft, err error) {
-	return a.shortFlows, a.sessions, nil
+	return maps.Clone(a.shortFlows), maps.Clone(a.sessions), nil
 }
 
 func (a *answeringTuples) Leases() (steer.TimesLeft, error) { return a.leases, nil }
@@ -67,4 +68,41 @@ func TestInheritingOneFlowMoreThanFits(t *testing.T) {
 	kernel.leases = nil
 	kernel.sessions = steer.TimesLeft{flow(100): time.Minute}
 	require.Contains(t, inherit(kernel), flow(0), "nor one whose server alone has gone on sending")
+}
+
+func TestShortFlowsTakeExactlyTheFreeRoom(t *testing.T) {
+	const maxFlows, conns, sessions = 16, 10, 4
+	frontend := netip.MustParseAddrPort("192.0.2.2:53")
+	flow := func(i uint16) dpr.FlowKey {
+		return dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), 5000+i), Frontend: frontend}
+	}
+	kernel := &answeringTuples{countingTuples: &countingTuples{has: map[steer.Tuple]uint32{}}, shortFlows: steer.TimesLeft{}, sessions: steer.TimesLeft{}}
+	for i := range uint16(sessions) {
+		kernel.sessions[flow(i)] = time.Minute
+	}
+	d := NewFlows(kernel, nil, socketsAt{})
+	require.NoError(t, d.Load())
+	addrs := []netip.Addr{frontend.Addr()}
+	e, err := d.NewEngine(dpr.Config{MaxFlows: maxFlows, Services: []dpr.Service{
+		{Name: "udp", Proto: dpr.UDP, Port: 53, Addrs: addrs},
+		{Name: "tcp", Proto: dpr.TCP, Port: 53, Addrs: addrs},
+	}})
+	require.NoError(t, err)
+	defer e.Close()
+	d.adoptAnswered()
+	for i := range uint16(conns) {
+		require.True(t, e.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: flow(i), State: flowstate.Unconfirmed}, time.Now()))
+	}
+
+	// The router freezes, and the kernel serves many short flows meanwhile.
+	for i := range uint16(maxFlows) {
+		kernel.shortFlows[flow(100+i)] = time.Minute
+	}
+	d.wasAway.Store(true)
+	d.adoptAnswered()
+	counts := make(map[dpr.Proto]int)
+	for f := range e.Flows() {
+		counts[f.Proto]++
+	}
+	require.Equal(t, map[dpr.Proto]int{dpr.TCP: conns, dpr.UDP: maxFlows - conns}, counts)
 }
