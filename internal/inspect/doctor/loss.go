@@ -57,6 +57,12 @@ func (t lossTable) listBadLinks() (hosts []string) {
 	if areMost := 2*len(hosts) > len(t); areMost {
 		return nil
 	}
+	// Two such hosts with a sound path between them share a site, whose link to the others is the bad one.
+	for i, a := range hosts {
+		if slices.ContainsFunc(hosts[:i], func(b string) bool { return t[a][b] == 0 }) {
+			return nil
+		}
+	}
 	return hosts
 }
 
