@@ -77,9 +77,6 @@ func (p *pathTable) suspectLoss(x *probedPath, alerts bool) {
 
 // handleAlert starts to measure the path to a peer that has sent an alert. It sends none back, or the two would never stop.
 func (p *pathTable) handleAlert(peer string) {
-	if p.meters[peer] != nil {
-		return
-	}
 	if x := p.findWorkingPath(peer); x != nil {
 		p.suspectLoss(x, false)
 	}

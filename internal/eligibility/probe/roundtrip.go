@@ -87,7 +87,11 @@ func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 // findRecent returns Distance.recent. It goes by two samples, so that a single late reply changes nothing.
 func (f *distanceFilter) findRecent() time.Duration {
 	lastTwo := f.samples[max(len(f.samples)-2, 0):]
-	return min(slices.Min(lastTwo), MaxRoundTrip).Truncate(deadlineSlack)
+	took := min(slices.Min(lastTwo), MaxRoundTrip)
+	if (took - f.recent).Abs() < deadlineSlack/2 {
+		return f.recent // or a path near a multiple would flap
+	}
+	return took.Truncate(deadlineSlack)
 }
 
 // judge reports whether the peer is far, given its least sample.
@@ -110,9 +114,13 @@ func (f *distanceFilter) judge(least time.Duration) (isFar bool) {
 // agree reports whether two round-trip times are about the same.
 func agree(a, b time.Duration) bool { return (a - b).Abs() <= resolution+min(a, b)/16 }
 
-// needsSamples reports whether the peer seems to be far, but has yet to prove it. That ends with maxSamples at the latest.
+// needsSamples reports whether the peer seems to be far, but has yet to prove it, or to show how far. That ends with
+// maxSamples at the latest.
 func (f *distanceFilter) needsSamples() bool {
-	return !f.IsFar && len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
+	if f.IsFar {
+		return len(f.samples) < minSamples // the verdict is inherited, and the first replies may be late
+	}
+	return len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
 }
 
 // sendTimes remembers when the latest probes of a path were sent. It knows them by their ports. Their sequence numbers

@@ -81,7 +81,7 @@ func TestDistances(t *testing.T) {
 		{"another site", between(30*ms, 31*ms), []time.Duration{2 * s}, 30 * ms},
 		{"just beyond the pace of new probes", between(101*ms, 102*ms), []time.Duration{2 * s}, 101 * ms},
 		{"another continent", between(300*ms, 301*ms), []time.Duration{2 * s}, 300 * ms},
-		{"a path that jitters", between(30*ms, 60*ms), []time.Duration{4 * s}, 31 * ms},
+		{"a path that jitters", between(30*ms, 60*ms), []time.Duration{4 * s}, 50 * ms},
 		{"at the threshold", during(40*s, 90*s, between(45*ms/10, 5*ms), between(5*ms, 55*ms/10)), []time.Duration{2 * s}, 5 * ms},
 		{"a longer route", during(0, 20*s, lan, between(30*ms, 31*ms)), []time.Duration{60 * s}, 30 * ms},
 		{"a much longer route, just now", during(0, 176*s, between(30*ms, 31*ms), between(270*ms, 271*ms)), []time.Duration{2 * s}, 250 * ms},
