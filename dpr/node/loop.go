@@ -375,7 +375,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	// A verified report enters the table first, so that the machine learns of the event and of the member in one step.
 	for _, e := range events {
 		if e.Kind == cluster.Verify && e.OK {
-			_ = n.table.ReceiveVerified(*e.Report, e.Sent) // Any error recurs with the next report.
+			_ = n.table.ReceiveVerified(n.machine.LatestReport(&e)) // Any error recurs with the next report.
 		}
 	}
 	now := time.Now()

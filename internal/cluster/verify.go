@@ -28,8 +28,25 @@ func routerOf(r *reports.Report) routerID {
 }
 
 type verifier struct {
-	inFlight map[routerID]time.Time    // when each request was sent
+	inFlight map[routerID]*verification
 	failures map[string]verifyFailures // by host ID
+}
+
+// A verification is a Verify request that is in flight.
+type verification struct {
+	started  time.Time
+	latest   *reports.Report // the last report that has come from the router
+	received time.Time       // when that has come
+}
+
+// LatestReport returns the last report of the router that a Verify event is about, and when it came. Call it before the
+// Step that gets the event. Verifying a distant host takes several periods, so by the report of the request, the host
+// would be silent as soon as it has joined.
+func (m *Machine) LatestReport(e *Event) (_ reports.Report, received time.Time) {
+	if open := m.verifier.inFlight[routerOf(e.Report)]; open != nil {
+		return *open.latest, open.received
+	}
+	return *e.Report, e.Sent
 }
 
 // verifyFailures counts the verifications in a row to which a host has not responded.
@@ -45,14 +62,21 @@ func (m *Machine) startVerification(e *Event) {
 		return
 	}
 	key := routerOf(e.Report)
-	if _, isOpen := v.inFlight[key]; isOpen || m.mayBeDuplicateID(key) {
+	if open := v.inFlight[key]; open != nil {
+		if e.Report.Seq > open.latest.Seq {
+			open.latest = e.Report
+			open.received = e.Sent
+		}
+		return
+	}
+	if m.mayBeDuplicateID(key) {
 		return
 	}
 	if v.inFlight == nil {
-		v.inFlight = make(map[routerID]time.Time)
+		v.inFlight = make(map[routerID]*verification)
 		v.failures = make(map[string]verifyFailures)
 	}
-	v.inFlight[key] = m.now
+	v.inFlight[key] = &verification{started: m.now, latest: e.Report, received: e.Sent}
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
 }
 
@@ -106,7 +130,9 @@ func (m *Machine) stepVerifier() {
 	if len(v.inFlight)+len(v.failures) == 0 {
 		return
 	}
-	maps.DeleteFunc(v.inFlight, func(_ routerID, sent time.Time) bool { return m.since(sent) > callTimeout+m.periods(settlePeriods) })
+	maps.DeleteFunc(v.inFlight, func(_ routerID, open *verification) bool {
+		return m.since(open.started) > callTimeout+m.periods(settlePeriods)
+	})
 	maps.DeleteFunc(v.failures, func(_ string, s verifyFailures) bool { return m.since(s.due) > m.cfg.GracePeriod })
 	for key := range v.inFlight {
 		m.out.Verifying = append(m.out.Verifying, key.node)
