@@ -134,7 +134,8 @@ func (d *Device) change(edit func()) error {
 	return d.kernel.Apply(steer.StateFor(view, d.services, d.peers))
 }
 
-// followNetwork applies the rules again whenever the host's interfaces change.
+// followNetwork applies the rules again when the host's interfaces, addresses or routes change, and now and then
+// in any case.
 func (d *Device) followNetwork(ctx context.Context) {
 	reapply := func() error { return d.change(func() {}) }
 	_ = d.network.Watch(ctx, reapply) // fails only when the Device is closed

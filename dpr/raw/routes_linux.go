@@ -103,9 +103,8 @@ func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, counterparts ma
 	c.invalidate()
 	for id := range peers {
 		if old[id] == nil {
-			for _, is6 := range [...]bool{false, true} {
-				c.pathToPeer(id, is6)
-			}
+			c.pathToPeer(id, false) // IPv4
+			c.pathToPeer(id, true)  // IPv6
 		}
 	}
 }

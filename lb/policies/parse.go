@@ -61,8 +61,9 @@ func resourceLoadOf(p *params) lb.Policy {
 		Headroom: share("headroom"),
 		D:        p.integer("d", defaultD, AllHosts, maxD),
 	}
-	actions := [...]lb.Action{lb.Serve, lb.Refuse}
-	r.WhenFull = actions[p.enum("full", "serve", "refuse")]
+	if refuses := p.enum("full", "serve", "refuse") == 1; refuses {
+		r.WhenFull = lb.Refuse
+	}
 	return r
 }
 

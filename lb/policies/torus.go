@@ -60,7 +60,7 @@ func newTorus(m members, points int, needsSizes bool) regions {
 	return g
 }
 
-// columnBits returns the binary logarithm of the number of cells in a row. There are at least four cells per site.
+// columnBits returns the binary logarithm of the number of cells in a row. There are about four cells per site, or more.
 // There are sixteen as long as their index fits the processor's cache, and then most lists have only one site.
 func columnBits(sites int) int {
 	const maxCachedSide = 256 // the index has four bytes for each cell, so 256 KiB
