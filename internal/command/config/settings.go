@@ -33,7 +33,7 @@ type Settings struct {
 	DNS       *DNS              // nil: no name server
 	move      string            // program that moves an address to this host; empty for none
 	HTTP      netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
-	HTTPNames []string          // further names that its Host header may have
+	HTTPNames []string          `key:"http_names"` // further names that its Host header may have
 	Socket    string            // path of the socket for commands
 	Capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
 	State     string            // folder for the load history; empty for none

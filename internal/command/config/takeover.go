@@ -38,25 +38,3 @@ func runMove(ctx context.Context, path string, addr netip.Addr) error {
 	}
 	return nil
 }
-
-// CheckReloadable returns an error if these settings change something that needs a restart. The node checks
-// its own settings.
-func (s *Settings) CheckReloadable(old *Settings) error {
-	for _, f := range []struct {
-		name     string
-		was, now any
-	}{
-		{"dns", old.DNS.String(), s.DNS.String()},
-		{"takeover", old.NoTakeover, s.NoTakeover},
-		{"move", old.move, s.move},
-		{"http", old.HTTP, s.HTTP},
-		{"http_names", fmt.Sprint(old.HTTPNames), fmt.Sprint(s.HTTPNames)},
-		{"socket", old.Socket, s.Socket},
-		{"state", old.State, s.State},
-	} {
-		if f.was != f.now {
-			return fmt.Errorf("%s: %s: cannot change while the router runs: restart it", s.doc.place(f.name), f.name)
-		}
-	}
-	return nil
-}

@@ -1,0 +1,45 @@
+package config
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/rrdns"
+)
+
+func TestReloadNamesTheKeyThatNeedsARestart(t *testing.T) {
+	read := func() *Settings {
+		s := newSettings("carom.yaml")
+		s.DNS = &DNS{Config: rrdns.Config{Name: "a.example.", Table: new(loadinfo.Table)}}
+		return s
+	}
+	for key, change := range map[string]func(*Settings){
+		"dns":        func(s *Settings) { s.DNS = nil },
+		"takeover":   func(s *Settings) { s.NoTakeover = true },
+		"move":       func(s *Settings) { s.move = "/bin/true" },
+		"http":       func(s *Settings) { s.HTTP = netip.MustParseAddrPort("127.0.0.1:1") },
+		"http_names": func(s *Settings) { s.HTTPNames = []string{"a"} },
+		"socket":     func(s *Settings) { s.Socket = "a" },
+		"state":      func(s *Settings) { s.State = "a" },
+	} {
+		next := read()
+		next.Peers = []string{"192.0.2.2"}
+		next.Policies["web"] = "random"
+		next.Capacity["web"] = 10
+		next.running = netip.MustParseAddr("192.0.2.1")
+		require.NoError(t, next.CheckReloadable(read()))
+
+		change(next)
+		require.ErrorContains(t, next.CheckReloadable(read()), ": "+key+": cannot change")
+	}
+}
+
+func TestReloadRefusesASettingThatNobodyHasListed(t *testing.T) {
+	type future struct{ Capacity, Added, hidden int }
+	require.Empty(t, findFixedChange(future{}, future{Capacity: 1}))
+	require.Equal(t, "added", findFixedChange(future{}, future{Added: 1}))
+	require.Equal(t, "hidden", findFixedChange(future{}, future{hidden: 1}))
+}
