@@ -18,8 +18,8 @@ import (
 type connSet struct {
 	mu        sync.Mutex
 	accepting int // calls of accept that may yet add a connection
-	conns     []watchedConn
-	pruneAt   int
+	conns     []acceptedConn
+	pruneAt   int // the length of conns at which accept prunes next
 }
 
 func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
@@ -36,15 +36,16 @@ func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
 	if len(s.conns) >= s.pruneAt {
 		s.prune()
 	}
-	s.conns = append(s.conns, watchConn(c))
+	s.conns = append(s.conns, newAcceptedConn(c))
 	return c, nil
 }
 
-// prune forgets the closed connections. It runs again when their number has doubled, so that accept costs the
+// prune forgets the closed connections. It runs again when the list has doubled, so that accept costs the
 // same however many are open.
 func (s *connSet) prune() {
-	s.conns = slices.DeleteFunc(s.conns, watchedConn.isClosed)
-	s.pruneAt = 2*len(s.conns) + 64
+	s.conns = slices.DeleteFunc(s.conns, acceptedConn.isClosed)
+	const minGrowth = 64
+	s.pruneAt = 2*len(s.conns) + minGrowth
 }
 
 // endIdle ends the connections that are not spared, and reports whether all are closed and no more are being accepted.
@@ -59,8 +60,8 @@ func (s *connSet) endIdle(spare datapath.Spare) (isEmpty bool) {
 	return len(s.conns) == 0 && s.accepting == 0
 }
 
-// A watchedConn is an accepted connection. It holds a socket weakly, so that the collector still closes forgotten ones.
-type watchedConn struct {
+// An acceptedConn is a member of a connSet. It holds a socket weakly, so that the collector still closes forgotten ones.
+type acceptedConn struct {
 	socket weak.Pointer[net.TCPConn]
 	other  machineConn // in place of a socket
 }
@@ -73,14 +74,14 @@ type machineConn interface {
 	IdleTime() time.Duration
 }
 
-func watchConn(c net.Conn) watchedConn {
+func newAcceptedConn(c net.Conn) acceptedConn {
 	socket, _ := c.(*net.TCPConn)
 	other, _ := c.(machineConn)
-	return watchedConn{weak.Make(socket), other}
+	return acceptedConn{socket: weak.Make(socket), other: other}
 }
 
 // isClosed reports whether c is closed or was collected.
-func (c watchedConn) isClosed() bool {
+func (c acceptedConn) isClosed() bool {
 	socket := c.socket.Value()
 	if socket == nil {
 		return c.other == nil || c.other.IsClosed()
@@ -95,7 +96,7 @@ func isClosedSocket(socket syscall.Conn) bool {
 }
 
 // endIdle ends c unless it is spared. CloseRead fails only if c has ended.
-func (c watchedConn) endIdle(spare datapath.Spare) {
+func (c acceptedConn) endIdle(spare datapath.Spare) {
 	if socket := c.socket.Value(); socket != nil && !spare(innerTuple(socket), idleTime(socket)) {
 		_ = socket.CloseRead()
 	} else if c.other != nil && !spare(innerTuple(c.other), c.other.IdleTime()) {

@@ -17,7 +17,8 @@ type checkpoint struct {
 }
 
 func encodeCheckpoint(name string, out *cluster.Output) []byte {
-	text, _ := json.Marshal(checkpoint{name, out.Now, out.Records(out.Now)}) // it has only plain data
+	saved := checkpoint{Cluster: name, Written: out.Now, Records: out.Records(out.Now)}
+	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
 	return text
 }
 

@@ -25,7 +25,8 @@ const (
 
 // String says what is stopped, such as "serving".
 func (d Drain) String() string {
-	return [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}[d&(StopServing|StopRedirecting)]
+	names := [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}
+	return names[d&(StopServing|StopRedirecting)]
 }
 
 // Drain sets what this host should stop doing. Existing connections continue. For this host's own clients the change
@@ -50,7 +51,8 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
-	if !n.ended && n.refreshed.Load() != nil { // otherwise the loop is about to build the first pickers
+	hasPickers := n.refreshed.Load() != nil // If not, the loop is about to build the first ones.
+	if !n.ended && hasPickers {
 		n.updatePickers(time.Now())
 	}
 }
@@ -62,6 +64,9 @@ type udpDrain struct {
 	hasLoad       bool
 }
 
+// A hostService names one service on one host.
+type hostService struct{ host, service string }
+
 // releaseInterval is the time between two requests for a host's unreplied flows. The first request waits as long, so
 // that the server can answer the flows that began just before its drain.
 const releaseInterval = 1400 * time.Millisecond
@@ -69,10 +74,11 @@ const releaseInterval = 1400 * time.Millisecond
 // moveUnreplied takes from the hosts of udpDrains the UDP flows which they have never answered. Only the serving host
 // sees the replies, so it has to be asked.
 func (l *loop) moveUnreplied(now time.Time) {
-	v, last := l.view.Load(), l.releaseAt
-	l.releaseAt = make(map[[2]string]time.Time)
+	v := l.view.Load()
+	last := l.releaseAt
+	l.releaseAt = make(map[hostService]time.Time)
 	for _, d := range v.udpDrains {
-		key := [2]string{d.host, d.service}
+		key := hostService{host: d.host, service: d.service}
 		l.releaseAt[key] = cmp.Or(last[key], now.Add(releaseInterval))
 		mayHaveFlows := d.hasLoad || d.host == l.cfg.ID || l.engine.Control().OpenFlows(d.host, d.service) > 0
 		if now.Before(l.releaseAt[key]) || !mayHaveFlows {

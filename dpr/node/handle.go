@@ -59,7 +59,7 @@ type Node struct {
 
 	mu       sync.Mutex
 	router   *router // nil while the host serves alone
-	alone    error   // why it does
+	alone    error   // why the host serves alone
 	drain    Drain
 	sockets  map[io.Closer]string // the open listeners and packet connections, with their services
 	listened map[string]bool      // the services that have had a socket; the others have servers of their own
@@ -94,8 +94,11 @@ func start(m machine, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{
-		machine: m, ended: make(chan struct{}), reconfigured: make(chan struct{}, 1),
-		sockets: make(map[io.Closer]string), listened: make(map[string]bool),
+		machine:      m,
+		ended:        make(chan struct{}),
+		reconfigured: make(chan struct{}, 1),
+		sockets:      make(map[io.Closer]string),
+		listened:     make(map[string]bool),
 	}
 	n.inspector = n.newInspector(&cfg)
 	n.cfg.Store(&cfg)
@@ -103,11 +106,13 @@ func start(m machine, cfg Config) (*Node, error) {
 	if cfg.RequireRouter && errors.Is(err, ErrRouterRunning) && awaitDyingRouter() {
 		r, err = n.openRouter()
 	}
-	if err != nil && (cfg.RequireRouter || isMistake(err) && cfg.findObstacle() == nil) {
-		cfg.closeTUN()
-		return nil, err
-	}
 	if err != nil {
+		// An obstacle, such as a loopback address, names a field too. But with it the host can still serve alone.
+		isMisconfigured := isMistake(err) && cfg.findObstacle() == nil
+		if cfg.RequireRouter || isMisconfigured {
+			cfg.closeTUN()
+			return nil, err
+		}
 		n.serveAlone(err)
 	}
 	n.namespace = currentNamespace()

@@ -66,7 +66,7 @@ const successorTUNName = "carom-next"
 // A successorMarker tells the running router that this process will open the next one.
 type successorMarker struct{ tun *tun.Interface }
 
-// claim creates the marker, unless another process has it. Without it, the router only takes longer to end.
+// claim creates the marker, unless another process has it. A failure only makes the running router end later.
 func (p *successorMarker) claim() {
 	if p.tun == nil && !isSuccessorWaiting() {
 		p.tun, _ = tun.Open(successorTUNName)
@@ -84,12 +84,14 @@ func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }
 
 // idleTime returns the sockdiag.IdleTime of a connection, or 0 if that is unknown.
 func idleTime(c *net.TCPConn) (idle time.Duration) {
-	if raw, err := c.SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { // it fails if the connection is closed
-			if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
-				idle = sockdiag.IdleTime(info)
-			}
-		})
+	raw, err := c.SyscallConn()
+	if err != nil {
+		return 0
 	}
+	_ = raw.Control(func(fd uintptr) { // Control fails if the connection is closed.
+		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
+			idle = sockdiag.IdleTime(info)
+		}
+	})
 	return idle
 }

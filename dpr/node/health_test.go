@@ -31,7 +31,7 @@ func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
 		}
 		s.port = 80
 		runUntilEnd(t, n.monitor.Run)
-		runUntilEnd(t, n.watchHealth)
+		runUntilEnd(t, n.followHealth)
 		require.True(t, n.table.Members(time.Now())[0].Services[0].Healthy)
 	})
 }

@@ -19,7 +19,11 @@ type inbox struct {
 }
 
 func newInbox() *inbox {
-	return &inbox{events: make(chan *cluster.Event, maxPeers), unverified: make(chan *cluster.Event, cluster.MaxVerifications), wake: make(chan struct{}, 1)}
+	return &inbox{
+		events:     make(chan *cluster.Event, maxPeers),
+		unverified: make(chan *cluster.Event, cluster.MaxVerifications),
+		wake:       make(chan struct{}, 1),
+	}
 }
 
 // post queues an event, and fails only if ctx is done first.
@@ -42,8 +46,9 @@ func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
 	if b.isBusy.Load() {
 		return false
 	}
+	request := cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}
 	select {
-	case b.unverified <- &cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
+	case b.unverified <- &cluster.Event{Request: request}:
 		cadence.Signal(b.wake)
 		return true
 	default:
@@ -55,7 +60,8 @@ func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
 func (b *inbox) take() (events []cluster.Event) {
 	for _, queue := range []chan *cluster.Event{b.events, b.unverified} {
 		for range len(queue) {
-			events = append(events, *<-queue)
+			event := <-queue
+			events = append(events, *event)
 		}
 	}
 	return events

@@ -22,7 +22,7 @@ const pathInspect = "/inspect"
 func (n *Node) newInspector(cfg *Config) *inspect.Inspector {
 	cfg.inspector = inspect.New(cfg.ID, cfg.Logger, func() (inspect.Router, error) {
 		r, why := n.running()
-		return inspected{r, n}, why
+		return inspected{router: r, node: n}, why
 	})
 	cfg.Logger = cfg.inspector.Log
 	return cfg.inspector
@@ -33,7 +33,7 @@ func (n *Node) startInspector() {
 	ns := currentNamespace()
 	inHost := ns.do
 	if _, isReal := n.machine.(thisMachine); !isReal || n.cfg.Load().NoSocket {
-		inHost = nil
+		inHost = nil // The inspector then opens no socket.
 	}
 	n.inspecting.Go(n.stopped, func() {
 		defer ns.close()
@@ -64,19 +64,25 @@ func (r inspected) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 }
 
 func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
-	if c, found := r.engine.Control().FindTemplate(proto, dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}); found {
+	key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
+	if c, found := r.engine.Control().FindTemplate(proto, key); found {
 		return cmp.Or(c.ID, r.cfg.ID), true
 	}
 	return "", false
 }
 
 func (r inspected) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
-	balances := slices.ContainsFunc(r.current.Load().Services, func(s Service) bool { return s.Name == service && s.BalancePeers })
-	return r.engine.Control().ListsAsDirect(service, client), !balances && r.engine.Control().IsPeerAddr(client)
+	balancesPeers := slices.ContainsFunc(r.current.Load().Services, func(s Service) bool {
+		return s.Name == service && s.BalancePeers
+	})
+	isListed = r.engine.Control().ListsAsDirect(service, client)
+	isPeer = !balancesPeers && r.engine.Control().IsPeerAddr(client)
+	return isListed, isPeer
 }
 
 func (r inspected) DropsPackets(ctx context.Context, node netip.AddrPort) bool {
-	if !r.host.Network.OnLinkPrefix(node.Addr()).IsValid() || !r.host.Network.IsAddrInUse(ctx, node.Addr()) {
+	isOnLink := r.host.Network.OnLinkPrefix(node.Addr()).IsValid()
+	if !isOnLink || !r.host.Network.IsAddrInUse(ctx, node.Addr()) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)

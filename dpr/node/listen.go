@@ -46,7 +46,7 @@ func (n *Node) Listen(service string) (net.Listener, error) {
 			sockets = append(sockets, ln)
 		}
 	}
-	l := &listener{mergeListeners(sockets), n}
+	l := &listener{Listener: mergeListeners(sockets), node: n}
 	if err := n.addSocket(l, service); err != nil {
 		l.Close()
 		return nil, err
@@ -136,16 +136,18 @@ func (n *Node) adoptSocket(socket io.Closer, name string, proto dpr.Proto, port 
 
 // addSocket records an open socket of a service.
 func (n *Node) addSocket(socket io.Closer, name string) error {
-	n.removeClosedPacketConns() // nobody watches them while the host serves alone
+	n.removeClosedPacketConns() // Nothing polls them while the host serves alone.
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.leaving.Err() != nil {
 		return errLeft
 	}
 	if !n.listened[name] {
-		n.updateServiceLocked(name) // closed for a moment, which discards a check that has found no server yet
+		// The service counts as closed for a moment. That discards a health check that has found no server yet.
+		n.updateServiceLocked(name)
 	}
-	n.sockets[socket], n.listened[name] = name, true
+	n.sockets[socket] = name
+	n.listened[name] = true
 	n.updateServiceLocked(name)
 	if !isListener(socket) {
 		n.notePacketConn()
@@ -153,9 +155,9 @@ func (n *Node) addSocket(socket io.Closer, name string) error {
 	return nil
 }
 
-// watchPacketConns notices that the program closes a packet connection, until ctx is done. A wrapper would need no
+// pollPacketConns notices that the program closes a packet connection, until ctx is done. A wrapper would need no
 // polling, but would hide the *net.UDPConn, without which some servers reply from the wrong address.
-func (n *Node) watchPacketConns(ctx context.Context) {
+func (n *Node) pollPacketConns(ctx context.Context) {
 	select {
 	case <-n.hadPacketConn.Done():
 	case <-ctx.Done():
@@ -175,7 +177,7 @@ func isClosedPacketConn(socket io.Closer) bool {
 	switch c := socket.(type) {
 	case *net.UDPConn:
 		return isClosedSocket(c)
-	case interface{ IsClosed() bool }: // that of a Machine
+	case interface{ IsClosed() bool }: // a socket of a platform.Machine
 		return c.IsClosed()
 	}
 	return false

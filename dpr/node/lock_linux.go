@@ -35,6 +35,11 @@ func (l *opener) claimTUN() (*tun.Interface, error) {
 		}
 		return t, err
 	}
+	return l.claimCheckTUN()
+}
+
+// claimCheckTUN is claimTUN for a check. It waits for other checks to end.
+func (l *opener) claimCheckTUN() (*tun.Interface, error) {
 	var t *tun.Interface
 	var err error
 	pollUntil(func() bool {
@@ -85,7 +90,8 @@ func hasInterface(name string) bool {
 
 // pollUntil calls done until it returns true, for checkTimeout at most.
 func pollUntil(done func() bool) {
-	for deadline := time.Now().Add(checkTimeout); !done() && time.Now().Before(deadline); {
+	deadline := time.Now().Add(checkTimeout)
+	for !done() && time.Now().Before(deadline) {
 		time.Sleep(20 * time.Millisecond)
 	}
 }

@@ -92,8 +92,8 @@ type loop struct {
 	probed        *probe.Results  // what the probes had found at their last change
 	hasEndedGuard bool            // endGuard has begun to remove the guard against resets
 
-	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
-	releaseAt map[[2]string]time.Time // by host and service, when to ask next for the UDP flows that were never answered
+	lastUsed  map[string]time.Time      // when each peer in use last had a flow of this host
+	releaseAt map[hostService]time.Time // when to ask next for the UDP flows that were never answered
 }
 
 // runLoop runs the loop until ctx is done. Then it waits for the work in the background, and gives up the addresses
@@ -180,8 +180,8 @@ func (l *loop) awaitWork(wake wakeups) (isRoundDue bool) {
 	return true
 }
 
-// forgiveLoss forgets the failed handshakes with the peers whose paths have ceased to be lossy. The guesses that these
-// have caused could otherwise outlast the loss by many minutes.
+// forgiveLoss forgets the failed handshakes with the peers whose paths have ceased to be lossy. The guesses that those
+// failures have caused could otherwise outlast the loss by many minutes.
 func (l *loop) forgiveLoss() {
 	before := l.probed
 	l.probed = l.prober.Results()
@@ -421,7 +421,7 @@ func (n *router) listWanted(members []reports.Member) (wanted []cluster.Request)
 }
 
 // listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
-// host until then, and so may new flows; see findAwaited.
+// host until then, and new flows may wait for the hosts in view.awaited.
 func (n *router) listAwaited(v *view) (ids []string) {
 	services := n.current.Load().Services
 	for i := range v.cluster.Peers {
@@ -505,7 +505,7 @@ func (l *loop) endGuard(out *cluster.Output) {
 const inUseFor = 10 * time.Second
 
 // findPeersInUse publishes the peers that serve flows of this host, or lately did. Only the paths
-// to these are watched closely. The others take turns, so that they cost the same however many there are.
+// to these are probed often. The others take turns, so that they cost the same however many there are.
 func (l *loop) findPeersInUse(now time.Time) {
 	if l.lastUsed == nil {
 		l.lastUsed = make(map[string]time.Time)

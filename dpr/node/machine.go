@@ -34,7 +34,10 @@ type otherMachine struct{ platform.Machine }
 
 func (m otherMachine) openRouter(cfg Config) (*router, error) {
 	opened, err := m.OpenParts(platform.Config{
-		Keys: cfg.Keys, TunnelPort: cfg.TunnelPort, ReportPort: cfg.ReportPort, HasTransport: cfg.Transport != nil,
+		Keys:         cfg.Keys,
+		TunnelPort:   cfg.TunnelPort,
+		ReportPort:   cfg.ReportPort,
+		HasTransport: cfg.Transport != nil,
 	})
 	if err != nil {
 		return nil, err

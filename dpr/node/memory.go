@@ -19,16 +19,26 @@ var defaultMaxFlows = sync.OnceValue(func() int { return fitFlows(os.DirFS("/"))
 // fitFlows returns the number of flows that suits a host's memory. BPF's maps take 48 bytes for each, even while they
 // are empty.
 func fitFlows(root fs.FS) int {
-	const minFlows, memoryPerFlow = 1 << 16, 16 << 10
-	flows := dpr.DefaultMaxFlows
-	for _, limit := range []struct {
+	const (
+		minFlows      = 1 << 16
+		memoryPerFlow = 16 << 10 // bytes of the host's memory that justify room for one flow
+	)
+	limits := []struct {
 		file, format string
-		unit         uint64
-	}{{"proc/meminfo", "MemTotal: %d", 1 << 10}, {"sys/fs/cgroup/memory.max", "%d", 1}} {
-		var n uint64
-		text, _ := fs.ReadFile(root, limit.file) // without a number there is no such limit
-		_, err := fmt.Sscanf(string(text), limit.format, &n)
-		for err == nil && flows > minFlows && uint64(flows/2) >= n*limit.unit/memoryPerFlow {
+		unit         uint64 // in bytes
+	}{
+		{file: "proc/meminfo", format: "MemTotal: %d", unit: 1 << 10},
+		{file: "sys/fs/cgroup/memory.max", format: "%d", unit: 1},
+	}
+	flows := dpr.DefaultMaxFlows
+	for _, limit := range limits {
+		var memory uint64
+		text, _ := fs.ReadFile(root, limit.file)
+		if _, err := fmt.Sscanf(string(text), limit.format, &memory); err != nil {
+			continue // Without a file or a number, there is no such limit.
+		}
+		enough := memory * limit.unit / memoryPerFlow
+		for flows > minFlows && uint64(flows/2) >= enough {
 			flows /= 2
 		}
 	}

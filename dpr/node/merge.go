@@ -43,7 +43,7 @@ func (m *mergedListener) acceptFrom(ln net.Listener) {
 		case m.results <- acceptResult{conn, err}:
 		case <-m.closed:
 			if err == nil {
-				conn.Close() // like those in the kernel's queue
+				conn.Close() // A closed listener also ends the connections in the kernel's queue.
 			}
 			return
 		}

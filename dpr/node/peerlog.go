@@ -39,12 +39,44 @@ var loggedTransitions = []struct {
 	to          loggedState
 	from        []loggedState
 }{
-	{"host-joined", "a host has joined", false, stateUp, []loggedState{stateUnknown, stateStopped, stateRetired}},
-	{"host-back", "a host is back", false, stateUp, []loggedState{stateSilent, stateDead}},
-	{"host-left", "a host has left", false, stateStopped, []loggedState{stateUp}},
-	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, stateSilent, []loggedState{stateUp}},
-	{"host-dead", "a host is dead: connections that it served are reset", true, stateDead, []loggedState{stateUp, stateSilent}},
-	{"host-retired", "a host is retired: nobody takes over its addresses", false, stateRetired, []loggedState{stateUp, stateStopped, stateSilent, stateDead}},
+	{
+		event: "host-joined",
+		text:  "a host has joined",
+		from:  []loggedState{stateUnknown, stateStopped, stateRetired},
+		to:    stateUp,
+	},
+	{
+		event: "host-back",
+		text:  "a host is back",
+		from:  []loggedState{stateSilent, stateDead},
+		to:    stateUp,
+	},
+	{
+		event: "host-left",
+		text:  "a host has left",
+		from:  []loggedState{stateUp},
+		to:    stateStopped,
+	},
+	{
+		event: "host-silent",
+		text:  "a host is silent and gets no new connections: its router, the host or the network is down",
+		warn:  true,
+		from:  []loggedState{stateUp},
+		to:    stateSilent,
+	},
+	{
+		event: "host-dead",
+		text:  "a host is dead: connections that it served are reset",
+		warn:  true,
+		from:  []loggedState{stateUp, stateSilent},
+		to:    stateDead,
+	},
+	{
+		event: "host-retired",
+		text:  "a host is retired: nobody takes over its addresses",
+		from:  []loggedState{stateUp, stateStopped, stateSilent, stateDead},
+		to:    stateRetired,
+	},
 }
 
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
@@ -58,7 +90,7 @@ func (l peerLog) loggedStateOf(p *cluster.Peer) loggedState {
 		return stateRetired
 	case p.State == cluster.Dead:
 		return stateDead
-	case p.Reporting && p.Member.State < reports.Stale && p.Age <= silentPeriods*max(p.Period, l.period)+p.Delay:
+	case l.reportsOnTime(p):
 		return stateUp
 	case p.Final:
 		return stateStopped
@@ -66,14 +98,25 @@ func (l peerLog) loggedStateOf(p *cluster.Peer) loggedState {
 	return stateSilent
 }
 
+func (l peerLog) reportsOnTime(p *cluster.Peer) bool {
+	if !p.Reporting || p.Member.State >= reports.Stale {
+		return false
+	}
+	longestSilence := silentPeriods*max(p.Period, l.period) + p.Delay
+	return p.Age <= longestSilence
+}
+
 // logChanges logs what has happened to other hosts between two outputs.
 func (l peerLog) logChanges(before, now *cluster.Output) {
-	hosts, since := make([][]string, len(loggedTransitions)), make([]time.Time, len(loggedTransitions))
+	// For each transition, these have the hosts that made it, and the earliest of their last reports.
+	hosts := make([][]string, len(loggedTransitions))
+	since := make([]time.Time, len(loggedTransitions))
 	for i := range now.Peers {
 		p := &now.Peers[i]
 		was := before.Peer(p.ID)
 		l.logTakeover(was, p, now.Now)
-		from, to := l.loggedStateOf(was), l.loggedStateOf(p)
+		from := l.loggedStateOf(was)
+		to := l.loggedStateOf(p)
 		for j, t := range loggedTransitions {
 			if t.to != to || !slices.Contains(t.from, from) {
 				continue
@@ -114,7 +157,8 @@ func (l peerLog) logLimits(before, now *cluster.Output) {
 
 // logTakeover logs that a takeover has begun or ended. Either peer may be nil.
 func (l peerLog) logTakeover(was, p *cluster.Peer, now time.Time) {
-	had, has := was != nil && was.Takeover.IsAnnounced(), p != nil && p.Takeover.IsAnnounced()
+	had := was != nil && was.Takeover.IsAnnounced()
+	has := p != nil && p.Takeover.IsAnnounced()
 	switch {
 	case has && !had:
 		l.logger.Warn("a host is unreachable: this one has taken over its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
@@ -126,11 +170,12 @@ func (l peerLog) logTakeover(was, p *cluster.Peer, now time.Time) {
 }
 
 func (l peerLog) logSync(was, p *cluster.Peer) {
-	switch failed := was != nil && was.SyncFailed; {
-	case p.SyncFailed && !failed:
+	hadFailed := was != nil && was.SyncFailed
+	switch {
+	case p.SyncFailed && !hadFailed:
 		l.logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
 			"peer", p.ID, "at", p.Node)
-	case failed && !p.SyncFailed && p.State == cluster.Alive:
+	case hadFailed && !p.SyncFailed && p.State == cluster.Alive:
 		l.logger.Info("a peer responds to queries again", "peer", p.ID)
 	}
 }
@@ -151,9 +196,11 @@ func listUnheard(targets []netip.AddrPort, members []reports.Member, networks []
 	for _, to := range targets {
 		a := to.Addr().Unmap()
 		heard := slices.ContainsFunc(members, func(m reports.Member) bool {
-			return m.Node.Addr().Unmap() == a || !m.Local && slices.Contains(m.Frontends, a)
+			isPeerFrontend := !m.Local && slices.Contains(m.Frontends, a)
+			return m.Node.Addr().Unmap() == a || isPeerFrontend
 		})
-		if toAll := network.IsBroadcast(a, networks); !heard && !(toAll && hasPeers) {
+		isAnsweredBroadcast := hasPeers && network.IsBroadcast(a, networks)
+		if !heard && !isAnsweredBroadcast {
 			silent = append(silent, a)
 		}
 	}

@@ -63,7 +63,8 @@ func findSharedPort(ranges []PortRange, others ...PortRange) uint16 {
 
 // findOverlap returns a port that both services have at the same address, or 0.
 func findOverlap(a, b *Service) uint16 {
-	if a.Proto != b.Proto || !slices.ContainsFunc(a.Addrs, func(x netip.Addr) bool { return slices.Contains(b.Addrs, x) }) {
+	shareAddr := slices.ContainsFunc(a.Addrs, func(x netip.Addr) bool { return slices.Contains(b.Addrs, x) })
+	if a.Proto != b.Proto || !shareAddr {
 		return 0
 	}
 	return findSharedPort(a.Ports(), b.Ports()...)
@@ -72,7 +73,8 @@ func findOverlap(a, b *Service) uint16 {
 func (s *Service) validateMorePorts() error {
 	earlier := []PortRange{{s.Port, s.Port}}
 	for i, r := range s.MorePorts {
-		if r.First == 0 || r.Last != 0 && r.Last < r.First {
+		isReversed := r.Last != 0 && r.Last < r.First
+		if r.First == 0 || isReversed {
 			return setting.Errorf(setting.Item("MorePorts", i), "is %d to %d: give a port, or the first and the last of a range", r.First, r.Last)
 		}
 		if port := findSharedPort(earlier, r.withLast()); port != 0 {

@@ -24,7 +24,7 @@ func (n *Node) WaitReady(ctx context.Context) error {
 		ctx, cancel = context.WithTimeout(ctx, firstReportTimeout+joinPeriods*n.cfg.Load().Period)
 		defer cancel()
 	}
-	for ; ; cadence.Sleep(ctx, pollInterval) {
+	for {
 		switch r, why := n.running(); {
 		case n.leaving.Err() != nil:
 			return errLeft
@@ -37,26 +37,34 @@ func (n *Node) WaitReady(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return fmt.Errorf("node: no peer is usable: %s (%w)", r.explainUnready(), ctx.Err())
 		}
+		cadence.Sleep(ctx, pollInterval)
 	}
 }
 
 // isReady reports whether a peer is usable. Without services there is nothing to use one for, so it need only be alive.
 func (n *router) isReady() bool {
 	v := n.view.Load()
+	if v.hasUsablePeer {
+		return true
+	}
+	hasServices := len(n.current.Load().Services) > 0
 	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
-	return v.hasUsablePeer || len(n.current.Load().Services) == 0 && !v.joining && slices.ContainsFunc(v.cluster.Peers, isAlive)
+	return !hasServices && !v.joining && slices.ContainsFunc(v.cluster.Peers, isAlive)
 }
 
 // explainUnready says why no peer is usable, and what to do.
 func (n *router) explainUnready() string {
-	v, cfg := n.view.Load(), n.current.Load()
+	v := n.view.Load()
+	cfg := n.current.Load()
+	const maxListed = 3
 	var excluded []string
 	for _, x := range v.exclusions {
-		if x.Host != cfg.ID && len(excluded) < 3 {
+		if x.Host != cfg.ID && len(excluded) < maxListed {
 			excluded = append(excluded, fmt.Sprintf("host %q gets no connections of %q: %s", x.Host, x.Service, x.Why))
 		}
 	}
 	ports := fmt.Sprintf("UDP port %d, and UDP and TCP port %d", cfg.ReportPort, cfg.TunnelPort)
+	// Several reasons may hold. The most specific comes first.
 	switch got := n.transport.Stats(); {
 	case v.joining:
 		return "the router has only just started, and still listens for its peers"

@@ -54,8 +54,11 @@ func Remove(ctx context.Context, cfg Config) error {
 	if notifyErr != nil && ctx.Err() != nil {
 		return fmt.Errorf("node: nothing was removed: %w", ctx.Err())
 	}
-	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove(), steer.RemoveGuard()); err != nil || notifyErr == nil {
+	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove(), steer.RemoveGuard()); err != nil {
 		return err
+	}
+	if notifyErr == nil {
+		return nil
 	}
 	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",
 		ErrNoPeerNotified, cfg.ID, notifyErr)
@@ -72,15 +75,21 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 	home := currentNamespace()
 	defer home.close()
 	channel, err := rpc.New(rpc.Config{
-		ID: c.ID, Keys: c.keyring, Listener: ln, Dial: home.dialer(c.dialer()), Log: c.Logger,
-		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
+		ID:       c.ID,
+		Keys:     c.keyring,
+		Listener: ln,
+		Dial:     home.dialer(c.dialer()),
+		Log:      c.Logger,
+		Known:    func(netip.Addr) bool { return false },
+		Handler:  http.NotFoundHandler(),
 	})
 	if err != nil {
 		return err
 	}
 	defer channel.DisconnectAll()
 	peers, discoveryErr := c.findPeers(ctx, pinned)
-	errs, calls := make([]error, len(peers)), sync.WaitGroup{}
+	errs := make([]error, len(peers))
+	var calls sync.WaitGroup
 	for i, to := range peers {
 		calls.Go(func() { errs[i] = channel.Call(ctx, to, pathRetire, nil, nil) })
 	}
@@ -93,7 +102,8 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
 func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.Target, err error) {
-	ids, networks := map[netip.Addr]string{}, network.Prefixes()
+	ids := map[netip.Addr]string{}
+	networks := network.Prefixes()
 	for _, to := range c.listedPeers() {
 		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
 			ids[a] = ""
@@ -139,7 +149,8 @@ func (c *Config) discoverPeers(ctx context.Context) ([]reports.Member, error) {
 		return nil, err
 	}
 	peers := func() []reports.Member {
-		return slices.DeleteFunc(table.Members(time.Now()), func(m reports.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
+		isNoPeer := func(m reports.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr }
+		return slices.DeleteFunc(table.Members(time.Now()), isNoPeer)
 	}
 	changes, unsubscribe := table.Subscribe()
 	defer unsubscribe()

@@ -146,7 +146,7 @@ func assembleRouter(cfg Config, host routerParts) (*router, error) {
 	}
 	first := &setup{Config: cfg}
 	if host.Datapath == nil {
-		host.system = system{new(datapath.EngineOnly), network.NopStack{}}
+		host.system = system{Datapath: new(datapath.EngineOnly), Network: network.NopStack{}}
 	}
 	c := &components{
 		cfg:         cfg,
@@ -201,7 +201,7 @@ func (n *router) initParts(first *setup) (err error) {
 		Verify:       n.inbox.postUnverified,
 	})
 	log := n.cfg.Logger
-	n.usage = usage{n.engine, n.table}
+	n.usage = usage{engine: n.engine, table: n.table}
 	n.monitor = checks.NewMonitor(n.host.Network, log)
 	n.judge = checks.NewJudge(n.cfg.ID, n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
@@ -317,8 +317,8 @@ func (n *router) publishHealth() {
 	}
 }
 
-// watchHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
-func (n *router) watchHealth(ctx context.Context) error {
+// followHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
+func (n *router) followHealth(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -434,12 +434,12 @@ func (n *router) Run(ctx context.Context) error {
 // listWorkers returns the functions that each run in a goroutine until the router begins to end.
 func (n *router) listWorkers() []func(context.Context) error {
 	workers := []func(context.Context) error{
-		n.watchPeerNames,
+		n.followPeerNames,
 		n.sampleResources,
 		n.runLoop,
 		n.templates.Run,
 		n.monitor.Run,
-		n.watchHealth,
+		n.followHealth,
 		n.prober.Run,
 		n.notifier.Run,
 		n.host.Datapath.Run,

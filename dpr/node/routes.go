@@ -14,9 +14,9 @@ import (
 // A route describes how packets reach a peer.
 type route struct {
 	mtu        int // the length of the longest packet that the tunnel carries, in bytes
-	configured int // see routeMTU
+	configured int // the MTU of the kernel's route, in bytes
 	mode       dpr.ForwardingMode
-	noRelay    bool          // see dpr.Peer
+	noRelay    bool          // replies cannot return through this host
 	roundTrip  time.Duration // in whole milliseconds, so that the routes of a LAN do not change with it
 	isFar      bool
 	allowance  time.Duration // the round-trip time that deadlines allow, in whole milliseconds
@@ -29,16 +29,17 @@ func (r route) priced() price.Path {
 
 // measureRoutes returns the routes to the peers, by ID.
 func (w *wiring) measureRoutes() map[string]route {
-	routes, probed := make(map[string]route, len(w.peers)), w.prober.Results()
+	routes := make(map[string]route, len(w.peers))
+	probed := w.prober.Results()
 	for id, m := range w.peers {
 		mode, mtu := probed.ModeTo(id)
-		shares := len(w.own.Shared(&m)) > 0
-		noRelay := shares || !probed.CanRelay(id)
+		sharesAddr := len(w.own.Shared(&m)) > 0
+		noRelay := sharesAddr || !probed.CanRelay(id)
 		switch {
-		case mode == dpr.NoPath:
+		case mode == dpr.NoPath: // There is no mode to adjust.
 		case probed.CanRelay(id) && w.judge.NeedsRelay(id, time.Now()):
 			mode = dpr.TunnelAndBack
-		case shares:
+		case sharesAddr:
 			mode = max(mode, dpr.Tunnel)
 		}
 		at := m.Node.Addr()
@@ -66,7 +67,7 @@ func (w *wiring) routeMTU(to netip.Addr) int {
 	if mtu := w.host.Network.RouteMTU(to); mtu >= minPathMTU {
 		return mtu
 	}
-	return ethernetMTU // nothing gets there anyway
+	return ethernetMTU // There is no usable route, so the value does not matter.
 }
 
 // ethernetMTU is the MTU assumed for unknown paths, in bytes.
@@ -83,8 +84,14 @@ func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 		m := w.peers[id]
 		r := w.routes[id]
 		p := dpr.Peer{
-			Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: w.own.Counterparts(&m),
-			MTU: r.mtu, Mode: r.mode, NoRelay: r.noRelay, RoundTrip: r.allowance,
+			Name:         id,
+			Node:         m.Node,
+			Addrs:        m.Frontends,
+			Counterparts: w.own.Counterparts(&m),
+			MTU:          r.mtu,
+			Mode:         r.mode,
+			NoRelay:      r.noRelay,
+			RoundTrip:    r.allowance,
 		}
 		if w.dead[id] {
 			p.Dead = true

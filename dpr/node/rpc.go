@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
-// The paths of the node's own RPCs on the control channel. The parts name theirs.
+// The paths of the node's own RPCs on the control channel. Other packages define their own.
 const (
 	pathRun      = "/incarnation" // which incarnation is your router, and is it pinned?
 	pathHoldings = "/holdings"    // which objects do you hold?
@@ -82,8 +82,10 @@ func listAlive(out *cluster.Output) (peers []rpc.Target) {
 func (n *router) isKnownPeer(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
 	out := n.view.Load().cluster
-	return n.table.HostAt(node) != "" || slices.Contains(out.Verifying, node) ||
-		slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
+	if n.table.HostAt(node) != "" || slices.Contains(out.Verifying, node) {
+		return true
+	}
+	return slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
 }
 
 // CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
@@ -107,7 +109,10 @@ type syncResponse struct {
 
 func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
 	if len(request.Records) > 0 {
-		err = n.inbox.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: request.Records})
+		err = n.inbox.post(ctx, cluster.Event{
+			Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()},
+			Records: request.Records,
+		})
 	}
 	if err == nil {
 		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)

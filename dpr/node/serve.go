@@ -34,11 +34,13 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	ctx, end := context.WithCancelCause(context.Background())
 	defer end(nil)
 	defer ln.Close()
-	// A server that accepts no more must not hide the end of ln. Any other gets the time to take its last connection.
-	defer context.AfterFunc(n.listening, func() {
+	// The loop below may be waiting for a server that accepts no more, and would then miss that the node has closed ln.
+	// So that wait is ended, after a pause in which a working server can take its last connection.
+	unregister := context.AfterFunc(n.listening, func() {
 		cadence.Sleep(ctx, drainPollInterval)
 		end(nil)
-	})()
+	})
+	defer unregister()
 	context.AfterFunc(ctx, func() { ln.Close() })
 	fail := func() { end(errServerEnded) }
 	failure := func() error {
@@ -60,11 +62,13 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 		case err != nil:
 			return err
 		}
-		inner, entry := innerTuple(c), ""
+		inner := innerTuple(c)
+		entry := ""
 		if r, _ := n.running(); r != nil {
 			entry = r.findEntryHost(inner)
 		}
 		n.servers.ports.LoadOrStore(inner.Frontend.Port(), true)
+		// The entry host gets a new server if it has none, or if its last one has been stopped.
 		for byEntry[entry] == nil || !byEntry[entry].deliver(c) {
 			if ctx.Err() != nil {
 				c.Close()
@@ -74,7 +78,10 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 			l := &entryListener{conns: make(chan net.Conn), addr: ln.Addr(), ended: open.Done(), fail: fail}
 			byEntry[entry] = l
 			n.servers.add(entry, stop)
-			running.Go(func() { defer l.Close(); serve(l) })
+			running.Go(func() {
+				defer l.Close()
+				serve(l)
+			})
 		}
 	}
 }

@@ -15,7 +15,8 @@ const (
 	// addrInterval is how often a node looks for an address while it has none.
 	addrInterval = time.Second
 	// The pause between two attempts at a router doubles from minPause to maxPause, since each loads the datapath.
-	minPause, maxPause = 250 * time.Millisecond, 30 * time.Second
+	minPause = 250 * time.Millisecond
+	maxPause = 30 * time.Second
 )
 
 // supervise gives the host a router whenever it can have one, until the node leaves. r and err are the result of
@@ -25,7 +26,8 @@ func (n *Node) supervise(r *router, err error) {
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		if r != nil {
 			began := time.Now()
-			if err = n.run(r); err == nil {
+			err = n.run(r)
+			if err == nil {
 				return
 			}
 			if n.cfg.Load().RequireRouter {
@@ -39,7 +41,8 @@ func (n *Node) supervise(r *router, err error) {
 			err = fmt.Errorf("the router has failed: %w", err)
 		}
 		n.serveAlone(err)
-		if r, err = n.reopenRouter(err, pause); err == errLeft {
+		r, err = n.reopenRouter(err, pause)
+		if err == errLeft {
 			return
 		}
 	}
@@ -87,7 +90,8 @@ func (n *Node) openRouter() (*router, error) {
 // awaitDyingRouter reports whether the host's router ends within two seconds. After "kill -9" has returned, the kernel
 // still takes a while to close that process's TUN and sockets.
 func awaitDyingRouter() bool {
-	for range 2 * time.Second / minPause {
+	const attempts = 2 * time.Second / minPause
+	for range attempts {
 		isGone := !isRouterRunning()
 		time.Sleep(minPause) // the sockets may close after the TUN
 		if isGone {
@@ -126,7 +130,8 @@ func (n *Node) reopenRouter(why error, pause time.Duration) (r *router, err erro
 		if n.leaving.Err() != nil {
 			return errLeft
 		}
-		if r, err = n.openRouter(); err == nil {
+		r, err = n.openRouter()
+		if err == nil {
 			r.cfg.Logger.Info("this program has now started its router")
 		}
 		return err
@@ -152,12 +157,14 @@ func (n *Node) run(r *router) error {
 		}
 	})
 	work.Go(running, func() {
-		if closeErr = r.Run(running); running.Err() == nil {
+		closeErr = r.Run(running)
+		hasEndedByItself := running.Err() == nil
+		if hasEndedByItself {
 			failure = closeErr
 		}
 		end(nil)
 	})
-	work.Go(running, func() { n.watchPacketConns(running) })
+	work.Go(running, func() { n.pollPacketConns(running) })
 	<-running.Done()
 	if panics.Caught(running) != nil {
 		n.setRouter(nil, errPanicked) // the program's calls must not wait for a lock that the panic has left held
@@ -202,12 +209,14 @@ func (n *Node) serveAlone(why error) {
 func (n *Node) setRouter(r *router, why error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.router, n.alone = r, why
+	n.router = r
+	n.alone = why
 	if r == nil {
 		return
 	}
 	n.table.Use(r.table)
-	r.servers, r.mustReset = &n.servers, func() bool { return n.mustReset(r) }
+	r.servers = &n.servers
+	r.mustReset = func() bool { return n.mustReset(r) }
 	r.Drain(n.drain)
 	for service := range n.listened {
 		n.updateServiceLocked(service)

@@ -23,7 +23,12 @@ const resolveTimeout = 2 * time.Second
 func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport.Open(reports.TransportConfig{
-			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
+			Table:  table,
+			Keys:   c.keyring,
+			Addr:   netip.AddrPortFrom(c.Addr, c.ReportPort),
+			Peers:  c.Peers,
+			Period: c.Period,
+			Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("it returned nil and no error: return a transport")
@@ -76,8 +81,9 @@ func (c *Config) listedPeers() (list []netip.AddrPort) {
 			continue
 		}
 		for _, a := range c.resolver.Addrs(name) {
-			// A host's own name often leads to a loopback address.
-			if to := netip.AddrPortFrom(a, c.ReportPort); frontends.IsUnicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
+			canBePeer := frontends.IsUnicast(a) && !a.IsLoopback() // A host's own name often leads to a loopback address.
+			to := netip.AddrPortFrom(a, c.ReportPort)
+			if canBePeer && !slices.Contains(list, to) {
 				list = append(list, to)
 			}
 		}
@@ -97,15 +103,16 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	c.resolver.Refresh(ctx, resolve.NetworkOf(c.Addr), c.peerNames(), c.Logger)
 }
 
-// watchPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
-func (n *router) watchPeerNames(ctx context.Context) (err error) {
-	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolve.Interval) {
+// followPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
+func (n *router) followPeerNames(ctx context.Context) (err error) {
+	for ctx.Err() == nil && err == nil {
 		n.current.Load().resolvePeerNames(ctx, resolve.Interval)
 		n.locked(func() {
 			s := n.current.Load()
 			s.resolver.Retain(s.peerNames())
 			err = n.setTargets(s)
 		})
+		cadence.Sleep(ctx, resolve.Interval)
 	}
 	return err
 }

@@ -29,7 +29,7 @@ func TestPeerNames(t *testing.T) {
 		cfg.Peers = []string{"www.example.org"}
 		require.NoError(t, n.Reconfigure(cfg), "a name need not resolve yet")
 		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
-		runUntilEnd(t, n.watchPeerNames)
+		runUntilEnd(t, n.followPeerNames)
 		for _, step := range []struct {
 			answer *[]netip.Addr
 			want   string

@@ -109,10 +109,12 @@ func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 	for i := range hosts {
 		next = netip.PrefixFrom(next.Addr().Next(), next.Bits())
 		h := &host{cfg: cfg, card: new(card)}
-		h.cfg.ID, h.cfg.Addr = hostID(i), next.Addr()
+		h.cfg.ID = hostID(i)
+		h.cfg.Addr = next.Addr()
 		h.cfg.Logger = cmp.Or(cfg.Logger, logs[i].Logger())
 		h.Host = c.addHost(h.cfg.ID, next, h.card)
-		c.hosts, cfg.Peers = append(c.hosts, h), append(cfg.Peers, next.Addr().String())
+		c.hosts = append(c.hosts, h)
+		cfg.Peers = append(cfg.Peers, next.Addr().String())
 	}
 	c.clients = c.addHost("clients", netip.PrefixFrom(next.Addr().Next(), next.Bits()), new(card))
 	for i, h := range c.hosts {
@@ -126,8 +128,12 @@ func hostID(host int) string { return fmt.Sprint("host", host) }
 
 // adapt returns what all hosts' configurations have in common.
 func adapt(cfg node.Config) node.Config {
-	cfg.Peers, cfg.Transport, cfg.TUN, cfg.TemplateFile = nil, nil, nil, ""
-	cfg.Period, cfg.MaxFlows = cmp.Or(cfg.Period, 100*time.Millisecond), cmp.Or(cfg.MaxFlows, 4096)
+	cfg.Peers = nil
+	cfg.Transport = nil
+	cfg.TUN = nil
+	cfg.TemplateFile = ""
+	cfg.Period = cmp.Or(cfg.Period, 100*time.Millisecond)
+	cfg.MaxFlows = cmp.Or(cfg.MaxFlows, 4096)
 	if len(cfg.Keys) == 0 {
 		cfg.Keys = []string{defaultKey}
 	}
@@ -157,13 +163,17 @@ func (c *Cluster) WaitReady() {
 	ctx, cancel := context.WithTimeout(context.Background(), readyLimit)
 	defer cancel()
 	isUnready := func(h node.HostStatus) bool { return h.State != node.HostUp || len(h.Excluded) > 0 }
-	for i := 0; i < len(c.hosts); {
-		switch s := c.Node(i).Status(); {
-		case len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isUnready) && (len(c.hosts) == 1 || c.Node(i).WaitReady(ctx) == nil):
-			i++
-		case ctx.Err() != nil:
-			c.t.Fatalf("nodetest: after %v, %s sees these hosts: %+v", readyLimit, s.ID, s.Hosts)
-		default:
+	isAlone := len(c.hosts) == 1
+	for i := range c.hosts {
+		for {
+			s := c.Node(i).Status()
+			areAllUp := len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isUnready)
+			if areAllUp && (isAlone || c.Node(i).WaitReady(ctx) == nil) {
+				break
+			}
+			if ctx.Err() != nil {
+				c.t.Fatalf("nodetest: after %v, %s sees these hosts: %+v", readyLimit, s.ID, s.Hosts)
+			}
 			time.Sleep(10 * time.Millisecond)
 		}
 	}
@@ -187,7 +197,9 @@ func (c *Cluster) Node(host int) *node.Node {
 func (c *Cluster) Config(host int) node.Config {
 	c.t.Helper()
 	cfg := c.host(host).cfg
-	cfg.Services, cfg.Peers, cfg.Keys = slices.Clone(cfg.Services), slices.Clone(cfg.Peers), slices.Clone(cfg.Keys)
+	cfg.Services = slices.Clone(cfg.Services)
+	cfg.Peers = slices.Clone(cfg.Peers)
+	cfg.Keys = slices.Clone(cfg.Keys)
 	return cfg
 }
 
