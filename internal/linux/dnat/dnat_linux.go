@@ -80,11 +80,23 @@ func (r *Rules) readChain(conn *nftables.Conn, chain objectName) error {
 }
 
 // The offsets of the destination in the headers of IPv4, IPv6, and TCP or UDP.
-const dst4, dst6, dstPort = 16, 24, 2
+const (
+	dst4    = 16
+	dst6    = 24
+	dstPort = 2
+)
 
 func isDestination(p *expr.Payload) bool {
-	return p != nil && (p.Base == expr.PayloadBaseTransportHeader && p.Offset == dstPort ||
-		p.Base == expr.PayloadBaseNetworkHeader && (p.Offset == dst4 || p.Offset == dst6))
+	if p == nil {
+		return false
+	}
+	switch p.Base {
+	case expr.PayloadBaseTransportHeader:
+		return p.Offset == dstPort
+	case expr.PayloadBaseNetworkHeader:
+		return p.Offset == dst4 || p.Offset == dst6
+	}
+	return false
 }
 
 // readSet reads a set. One that cannot be read may contain anything.
@@ -147,13 +159,17 @@ func (w *walk) evaluate(chain objectName, rule *nftables.Rule) {
 		matches := true
 		switch e := e.(type) {
 		case *expr.Cmp:
-			matches = len(value) != len(e.Data) || compare(value, e.Op, e.Data)
+			isUnknown := len(value) != len(e.Data)
+			matches = isUnknown || compare(value, e.Op, e.Data)
 		case *expr.Range:
 			within := compare(value, expr.CmpOpGte, e.FromData) && compare(value, expr.CmpOpLte, e.ToData)
-			matches = len(value) != len(e.FromData) || within == (e.Op == expr.CmpOpEq)
+			isUnknown := len(value) != len(e.FromData)
+			isInverted := e.Op != expr.CmpOpEq
+			matches = isUnknown || within != isInverted
 		case *expr.Lookup:
 			set := w.sets[objectName{chain.family, chain.table, e.SetName}]
-			matches = len(set) == 0 || len(set[0].Key) != len(value) || contains(set, value) != e.Invert
+			isUnknown := len(set) == 0 || len(set[0].Key) != len(value)
+			matches = isUnknown || contains(set, value) != e.Invert
 			value = nil
 		case *expr.Match:
 			matches = admitsPort(e, w.to.Port())
@@ -229,7 +245,9 @@ func compare(a []byte, op expr.CmpOp, b []byte) bool {
 func contains(set []nftables.SetElement, key []byte) (has bool) {
 	intervals := slices.ContainsFunc(set, func(e nftables.SetElement) bool { return e.IntervalEnd })
 	for _, e := range set {
-		if order := bytes.Compare(e.Key, key); order == 0 || order < 0 && intervals {
+		order := bytes.Compare(e.Key, key)
+		isEarlierBound := intervals && order < 0
+		if order == 0 || isEarlierBound {
 			has = !e.IntervalEnd
 		}
 	}
@@ -238,11 +256,14 @@ func contains(set []nftables.SetElement, key []byte) (has bool) {
 
 // admitsPort reports whether a match of iptables may hold for a destination port.
 func admitsPort(m *expr.Match, port uint16) bool {
+	isWithin := func(ports [2]uint16) bool { return ports[0] <= port && port <= ports[1] }
 	switch info := m.Info.(type) {
 	case *xt.Tcp:
-		return (info.DstPorts[0] <= port && port <= info.DstPorts[1]) != (info.InvFlags&xt.TcpInvDestPorts != 0)
+		isInverted := info.InvFlags&xt.TcpInvDestPorts != 0
+		return isWithin(info.DstPorts) != isInverted
 	case *xt.Udp:
-		return (info.DstPorts[0] <= port && port <= info.DstPorts[1]) != (info.InvFlags&xt.UdpInvDestPorts != 0)
+		isInverted := info.InvFlags&xt.UdpInvDestPorts != 0
+		return isWithin(info.DstPorts) != isInverted
 	case *xt.Unknown:
 		const destinations = 1
 		var multi struct { // xt_multiport_v1
@@ -254,9 +275,14 @@ func admitsPort(m *expr.Match, port uint16) bool {
 		if _, err := binary.Decode(*info, binary.NativeEndian, &multi); err != nil || m.Name != "multiport" || multi.Which != destinations {
 			return true
 		}
-		ports, has := multi.Ports[:min(multi.Count, 15)], false
+		ports := multi.Ports[:min(multi.Count, 15)]
+		has := false
 		for i, p := range ports {
-			has = has || p == port || i > 0 && multi.BeginsRange[i-1] && ports[i-1] < port && port < p
+			endsRange := i > 0 && multi.BeginsRange[i-1]
+			isInRange := endsRange && ports[i-1] < port && port < p
+			if p == port || isInRange {
+				has = true
+			}
 		}
 		return has != multi.Invert
 	}

@@ -79,12 +79,17 @@ func DefaultRoutes(nl *netlink.Handle) (routes []Route, err error) {
 			return nil, fmt.Errorf("find the default route: %w", err)
 		}
 		if len(r.MultiPath) > 0 {
-			r.Gw, r.LinkIndex = r.MultiPath[0].Gw, r.MultiPath[0].LinkIndex
+			r.Gw = r.MultiPath[0].Gw
+			r.LinkIndex = r.MultiPath[0].LinkIndex
 		}
 		next, _ := netip.AddrFromSlice(r.Gw)
 		source, _ := netip.AddrFromSlice(r.Src)
 		if r.LinkIndex != 0 {
-			routes = append(routes, Route{Gateway{next.Unmap(), r.LinkIndex}, remote[0].Is6(), source.Unmap()})
+			routes = append(routes, Route{
+				Gateway: Gateway{Addr: next.Unmap(), Interface: r.LinkIndex},
+				IPv6:    remote[0].Is6(),
+				Source:  source.Unmap(),
+			})
 		}
 	}
 	return routes, nil
@@ -111,7 +116,8 @@ func findDefaultRoute(nl *netlink.Handle, remote []netip.Addr, query netlink.Rou
 			}
 			// The entry may only name a nexthop object. The route for one packet has the gateway.
 			query.FIBMatch = false
-			if routes, err = nl.RouteGetWithOptions(to.AsSlice(), &query); len(routes) == 0 {
+			routes, err = nl.RouteGetWithOptions(to.AsSlice(), &query)
+			if len(routes) == 0 {
 				return netlink.Route{}, err
 			}
 			return routes[0], nil
@@ -129,7 +135,8 @@ func prefixBits(network *net.IPNet) (bits int) {
 
 func appendGateway(gateways []Gateway, ip net.IP, index int) []Gateway {
 	addr, valid := netip.AddrFromSlice(ip)
-	if g := (Gateway{addr.Unmap(), index}); valid && !slices.Contains(gateways, g) {
+	g := Gateway{Addr: addr.Unmap(), Interface: index}
+	if valid && !slices.Contains(gateways, g) {
 		return append(gateways, g)
 	}
 	return gateways

@@ -40,7 +40,14 @@ const floodMemory = time.Minute
 // for as long as pause says, and then waits for one only if none has come meanwhile.
 func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err error) {
 	defer original.Close()
-	c := &Conn{socket: NewSocket(-1), in: NewBatch(1), out: NewBatch(1), pause: pause, resume: make(chan chan struct{}), closed: make(chan struct{})}
+	c := &Conn{
+		socket: NewSocket(-1),
+		in:     NewBatch(1),
+		out:    NewBatch(1),
+		pause:  pause,
+		resume: make(chan chan struct{}),
+		closed: make(chan struct{}),
+	}
 	c.is6 = original.LocalAddr().(*net.UDPAddr).IP.To4() == nil
 	c.close = sync.OnceValue(func() error {
 		defer close(c.closed) // last, so that a read that has paused finds the socket closed
@@ -115,12 +122,7 @@ func (c *Conn) sleep(d time.Duration) {
 
 // isHalfFull reports whether the waiting datagrams take more than half of the socket's buffer.
 func (c *Conn) isHalfFull() bool {
-	var info [unix.SK_MEMINFO_VARS]uint32 // It stays zero if the socket is closed.
-	size := uint32(unsafe.Sizeof(info))
-	_ = c.socket.control(func(fd int) error {
-		_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
-		return nil
-	})
+	info := c.socket.memInfo()
 	return info[unix.SK_MEMINFO_RMEM_ALLOC] > info[unix.SK_MEMINFO_RCVBUF]/2
 }
 
@@ -151,10 +153,11 @@ func (c *Conn) awaitDatagram() error {
 			_, _, _ = unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, epoll, uintptr(unsafe.Pointer(&event)), 1, 0, 0, 0)
 			return true
 		}
-		isArmed = c.socket.control(func(fd int) error {
+		controlErr := c.socket.control(func(fd int) error {
 			_, _, errno = unix.RawSyscall6(unix.SYS_EPOLL_CTL, epoll, unix.EPOLL_CTL_MOD, uintptr(fd), uintptr(unsafe.Pointer(&event)), 0, 0)
 			return nil
-		}) == nil && errno == 0
+		})
+		isArmed = controlErr == nil && errno == 0
 		return !isArmed
 	})
 	switch {

@@ -68,7 +68,10 @@ func (b *Batch) Add(head, body []byte) *Message {
 		m.parts[i].SetLen(len(part))
 	}
 	*m.hdr = mmsghdr{Msghdr: unix.Msghdr{
-		Name: (*byte)(unsafe.Pointer(&m.name)), Iov: &m.parts[0], Iovlen: 2, Control: (*byte)(unsafe.Pointer(&m.control)),
+		Name:    (*byte)(unsafe.Pointer(&m.name)),
+		Iov:     &m.parts[0],
+		Iovlen:  2,
+		Control: (*byte)(unsafe.Pointer(&m.control)),
 	}}
 	return m
 }
@@ -133,7 +136,9 @@ func (m *Message) Len() int { return int(m.hdr.length) }
 func (m *Message) SetAddr(to netip.AddrPort) {
 	if to.Addr().Is4() {
 		*(*unix.RawSockaddrInet4)(unsafe.Pointer(&m.name)) = unix.RawSockaddrInet4{
-			Family: unix.AF_INET, Port: NetOrder(to.Port()), Addr: to.Addr().As4(),
+			Family: unix.AF_INET,
+			Port:   NetOrder(to.Port()),
+			Addr:   to.Addr().As4(),
 		}
 		m.hdr.Namelen = unix.SizeofSockaddrInet4
 		return
@@ -145,7 +150,9 @@ func (m *Message) SetAddr(to netip.AddrPort) {
 // SetLink sets the interface and the EtherType for a packet socket.
 func (m *Message) SetLink(index int, etherType uint16) {
 	*(*unix.RawSockaddrLinklayer)(unsafe.Pointer(&m.name)) = unix.RawSockaddrLinklayer{
-		Family: unix.AF_PACKET, Protocol: NetOrder(etherType), Ifindex: int32(index),
+		Family:   unix.AF_PACKET,
+		Protocol: NetOrder(etherType),
+		Ifindex:  int32(index),
 	}
 	m.hdr.Namelen = unix.SizeofSockaddrLinklayer
 }
@@ -169,7 +176,8 @@ func (m *Message) AddControl(level, kind int32, length int) []byte {
 	b := m.controlBytes()[at : at+unix.CmsgSpace(length)]
 	clear(b)
 	h := (*unix.Cmsghdr)(unsafe.Pointer(&b[0]))
-	h.Level, h.Type = level, kind
+	h.Level = level
+	h.Type = kind
 	h.SetLen(unix.CmsgLen(length))
 	m.hdr.SetControllen(at + len(b))
 	return b[unix.CmsgLen(0):unix.CmsgLen(length)]

@@ -51,14 +51,16 @@ func (s *Socket) Send(b *Batch) (n int, err error) {
 }
 
 // Drops returns how many datagrams the socket has dropped, or 0 if that is unknown.
-func (s *Socket) Drops() uint32 {
-	var info [unix.SK_MEMINFO_VARS]uint32
+func (s *Socket) Drops() uint32 { return s.memInfo()[unix.SK_MEMINFO_DROPS] }
+
+// memInfo returns the kernel's counters of the socket's memory. They are zero if the socket is closed.
+func (s *Socket) memInfo() (info [unix.SK_MEMINFO_VARS]uint32) {
 	length := uint32(unsafe.Sizeof(info))
 	_ = s.control(func(fd int) error {
 		_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&length)), 0)
 		return nil
 	})
-	return info[unix.SK_MEMINFO_DROPS]
+	return info
 }
 
 // Close closes the descriptor.

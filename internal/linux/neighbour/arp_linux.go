@@ -19,9 +19,10 @@ var noFrames = []bpf.Instruction{bpf.RetConstant{Val: 0}}
 // useARP lets ARP frames reach this process until a while after release, so that a claim can still invalidate
 // unusedSince. Otherwise each broadcast on the link would wake it. Call release even after an error.
 func (s *Proxy) useARP() (release func(), err error) {
-	return func() {
+	release = func() {
 		time.AfterFunc(2*unusedResultTTL, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
-	}, s.countARPUsers(1)
+	}
+	return release, s.countARPUsers(1)
 }
 
 func (s *Proxy) countARPUsers(change int) error {
@@ -29,7 +30,8 @@ func (s *Proxy) countARPUsers(change int) error {
 	defer s.kernelMu.Unlock()
 	s.arpUsers += change
 	socket, hasFilter := s.arp.(bpf.Setter)
-	if !hasFilter || s.arpEnabled == (s.arpUsers > 0) || s.closed.Load() {
+	isNeeded := s.arpUsers > 0
+	if !hasFilter || s.arpEnabled == isNeeded || s.closed.Load() {
 		return nil
 	}
 	var program []bpf.Instruction
@@ -41,7 +43,7 @@ func (s *Proxy) countARPUsers(change int) error {
 		err = socket.SetBPF(filter)
 	}
 	if err == nil {
-		s.arpEnabled = s.arpUsers > 0
+		s.arpEnabled = isNeeded
 	}
 	return err
 }

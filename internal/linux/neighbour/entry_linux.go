@@ -109,7 +109,8 @@ func (s *Proxy) takeNewEntries() map[netip.Addr]*entry {
 	s.ownerLookups = map[netip.Addr]*entry{}
 	for a, e := range s.entries {
 		if e.state == pending {
-			e.state, begun[a] = checking, e
+			e.state = checking
+			begun[a] = e
 		}
 	}
 	return begun
@@ -121,7 +122,8 @@ func (s *Proxy) runEntry(ctx context.Context, a netip.Addr, e *entry) {
 		release, _ := s.useARP() // each check tries again, and reports the error
 		defer release()
 	}
-	joined, warned := false, false
+	joined := false
+	warned := false
 	for ctx.Err() == nil && !s.hasEnded(e) {
 		var err error
 		if !joined {
@@ -183,7 +185,8 @@ func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 // nothing, and neighbours would go on sending here for as long as any of their connections gets replies.
 func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 	s.mu.Lock()
-	owner, probed := e.owner, e.lastProbe
+	owner := e.owner
+	probed := e.lastProbe
 	s.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, ownerLookupTimeout)
 	defer cancel()
@@ -229,7 +232,8 @@ func (s *Proxy) handleClaim(by net.HardwareAddr, addr netip.Addr) {
 	defer s.mu.Unlock()
 	delete(s.unusedSince, addr)
 	if e := s.entries[addr]; e != nil && e.state < yielded {
-		e.state, e.owner = yielded, slices.Clone(by)
+		e.state = yielded
+		e.owner = slices.Clone(by)
 		signal(e.wake)
 	}
 }

@@ -122,7 +122,11 @@ func (s *Proxy) sendNDP(m ndp.Message, src, dst netip.Addr, to net.HardwareAddr)
 	}
 	b := make([]byte, header.IPv6Len, header.IPv6Len+len(body))
 	header.PutIPv6(b, &header.IPv6Fields{
-		PayloadLen: len(body), NextHeader: header.ProtoICMPv6, HopLimit: ndp.HopLimit, Src: src.As16(), Dst: dst.As16(),
+		PayloadLen: len(body),
+		NextHeader: header.ProtoICMPv6,
+		HopLimit:   ndp.HopLimit,
+		Src:        src.As16(),
+		Dst:        dst.As16(),
 	})
 	_, err = s.ndp.WriteTo(append(b, body...), &packet.Addr{HardwareAddr: to})
 	return err

@@ -68,9 +68,9 @@ type Proxy struct {
 	kernelMu   sync.Mutex         // guards the rest; taken before mu
 	nl         *netlink.Handle    // for the interface's own addresses, which may change
 	groups     map[netip.Addr]int // how many entries need each multicast group
-	tapped     uint16             // the protocol that ndp receives; see updateTap
-	arpUsers   int                // users of arp; see useARP
-	arpEnabled bool               // its filter lets frames pass
+	tapped     uint16             // the protocol that ndp is bound to
+	arpUsers   int                // how many callers of useARP need ARP frames
+	arpEnabled bool               // the filter of arp lets frames pass
 	resolving  int                // calls of Resolve that wait for neighbour discovery
 }
 
@@ -87,9 +87,15 @@ func Open(cfg Config) (*Proxy, error) {
 func newProxy(cfg Config) *Proxy {
 	cfg.Log = cmp.Or(cfg.Log, slog.Default())
 	s := &Proxy{
-		cfg: cfg, repeatsAdded: make(chan struct{}, 1), entriesAdded: make(chan struct{}, 1),
-		entries: map[netip.Addr]*entry{}, unusedSince: map[netip.Addr]time.Time{}, repeats: map[netip.Addr]int{},
-		ownerLookups: map[netip.Addr]*entry{}, waiters: map[chan<- net.HardwareAddr]netip.Addr{}, groups: map[netip.Addr]int{},
+		cfg:          cfg,
+		repeatsAdded: make(chan struct{}, 1),
+		entriesAdded: make(chan struct{}, 1),
+		entries:      map[netip.Addr]*entry{},
+		unusedSince:  map[netip.Addr]time.Time{},
+		repeats:      map[netip.Addr]int{},
+		ownerLookups: map[netip.Addr]*entry{},
+		waiters:      map[chan<- net.HardwareAddr]netip.Addr{},
+		groups:       map[netip.Addr]int{},
 	}
 	s.close = sync.OnceValue(s.closeSockets)
 	return s
@@ -168,7 +174,10 @@ func (s *Proxy) updateTap() error {
 	if err != nil {
 		return err
 	}
-	at := &unix.SockaddrLinklayer{Protocol: binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, protocol)), Ifindex: s.ifi.Index}
+	at := &unix.SockaddrLinklayer{
+		Protocol: binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, protocol)),
+		Ifindex:  s.ifi.Index,
+	}
 	var bound error
 	err = raw.Control(func(fd uintptr) {
 		bound = errors.Join(unix.SetsockoptInt(int(fd), unix.SOL_PACKET, unix.PACKET_IGNORE_OUTGOING, 1), unix.Bind(int(fd), at))
@@ -209,8 +218,14 @@ func (s *Proxy) Run(ctx context.Context) error {
 	defer cancel()
 	var tasks panics.Group
 	var arpErr, ndpErr error
-	tasks.Go(ctx, func() { defer cancel(); arpErr = s.readFrames(s.arp, s.handleARP) })
-	tasks.Go(ctx, func() { defer cancel(); ndpErr = s.readFrames(s.ndp, s.handleNDP) })
+	tasks.Go(ctx, func() {
+		defer cancel()
+		arpErr = s.readFrames(s.arp, s.handleARP)
+	})
+	tasks.Go(ctx, func() {
+		defer cancel()
+		ndpErr = s.readFrames(s.ndp, s.handleNDP)
+	})
 	s.runEntries(ctx)
 	err := s.Close()
 	tasks.Wait()
@@ -331,7 +346,8 @@ func (s *Proxy) announceAgain(lost []netip.Addr) (more bool) {
 
 // validateAddr returns an error for addresses that no single host can have.
 func validateAddr(a netip.Addr) error {
-	if a.Is4In6() || a.Zone() != "" || !a.IsGlobalUnicast() && !a.IsLinkLocalUnicast() {
+	isUnicast := a.IsGlobalUnicast() || a.IsLinkLocalUnicast()
+	if a.Is4In6() || a.Zone() != "" || !isUnicast {
 		return errors.New("it must be a unicast address, without a zone")
 	}
 	return nil

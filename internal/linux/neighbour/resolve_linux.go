@@ -110,8 +110,12 @@ func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration
 		case <-time.After(wait):
 		}
 		// If this process was held up, the reply may still be in the socket.
-		if time.Since(sentAt) > wait+wait/8 && extra > 0 {
-			extra, times = extra-1, min(times, math.MaxInt-1)+1
+		wasHeldUp := time.Since(sentAt) > wait+wait/8
+		if wasHeldUp && extra > 0 {
+			extra--
+			if times < math.MaxInt {
+				times++
+			}
 		}
 	}
 	return nil, nil
@@ -130,7 +134,8 @@ func (s *Proxy) countResolving(change int) error {
 func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 	family := netlink.FAMILY_V6
 	if addr.Is4() {
-		family, best = netlink.FAMILY_V4, netip.IPv4Unspecified()
+		family = netlink.FAMILY_V4
+		best = netip.IPv4Unspecified()
 	}
 	s.kernelMu.Lock()
 	defer s.kernelMu.Unlock()
@@ -148,8 +153,9 @@ func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 			continue
 		}
 		own = own.Unmap()
-		better := own.Is4() && a.Contains(addr.AsSlice()) || own.Is6() && own.IsLinkLocalUnicast()
-		if better || !best.IsValid() || best.IsUnspecified() {
+		isOnSameNetwork := own.Is4() && a.Contains(addr.AsSlice())
+		isLinkLocal := own.Is6() && own.IsLinkLocalUnicast()
+		if isOnSameNetwork || isLinkLocal || !best.IsValid() || best.IsUnspecified() {
 			best = own
 		}
 	}

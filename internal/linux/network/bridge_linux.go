@@ -21,15 +21,18 @@ func (h *Host) FindBridgedNAT(view *View, services []dpr.Service) string {
 			if i < 0 || s.Removed {
 				continue
 			}
-			setting, value := "bridge-nf-call-iptables", []byte(nil)
+			setting := "bridge-nf-call-iptables"
 			if a.Is6() {
 				setting = "bridge-nf-call-ip6tables"
 			}
+			var value []byte
 			_ = h.InNamespace(func() (err error) { // without the module, the file is missing
 				value, err = os.ReadFile("/proc/sys/net/bridge/" + setting)
 				return err
 			})
-			if at := netip.AddrPortFrom(a, s.Port); string(value) == "1\n" && len(h.natRules().Targets(uint8(s.Proto), at)) > 0 {
+			bridgeAppliesRules := string(value) == "1\n"
+			at := netip.AddrPortFrom(a, s.Port)
+			if bridgeAppliesRules && len(h.natRules().Targets(uint8(s.Proto), at)) > 0 {
 				return fmt.Sprintf("with br_netfilter, the bridge %s applies the NAT rule for %v before BPF sees the packets, so these clients "+
 					`are not balanced: set "datapath: userspace", or the sysctl net.bridge.%s to 0`, view.Interfaces[i].Name, at, setting)
 			}

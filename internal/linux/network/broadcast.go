@@ -23,8 +23,16 @@ func IsBroadcast(a netip.Addr, networks []netip.Prefix) bool {
 	if !a.Is4() {
 		return false
 	}
-	host := binary.BigEndian.Uint32(a.AsSlice())
-	return ^host == 0 || slices.ContainsFunc(networks, func(p netip.Prefix) bool {
-		return p.Contains(a) && p.Bits() < 31 && ^host<<p.Bits() == 0
+	zeroBits := ^binary.BigEndian.Uint32(a.AsSlice())
+	if zeroBits == 0 { // 255.255.255.255
+		return true
+	}
+	return slices.ContainsFunc(networks, func(p netip.Prefix) bool {
+		hasBroadcast := p.Bits() < 31 // RFC 3021
+		if !hasBroadcast || !p.Contains(a) {
+			return false
+		}
+		zeroHostBits := zeroBits << p.Bits()
+		return zeroHostBits == 0
 	})
 }

@@ -18,7 +18,7 @@ import (
 type kernelCache struct {
 	// watching says that Watch reads the notifications. Without them, nothing in the cache may be used.
 	watching bool
-	own      map[netip.Addr]int          // see View; nil if unknown
+	own      map[netip.Addr]int          // this host's addresses, with their interfaces' indexes; nil if unknown
 	prefixes map[netip.Addr]netip.Prefix // the networks of own
 	routes   map[netip.Addr]cachedRoute  // to all addresses that were looked up
 	links    map[int]netlink.Link        // the interfaces of these routes, by index
@@ -55,7 +55,8 @@ func (h *Host) setWatching(watching bool) {
 	h.cache.watching = watching
 }
 
-// receiveNotifications waits for notifications, and reports whether they may concern the router, as lost ones may.
+// receiveNotifications waits for notifications, and reports whether they may concern the router. After an
+// error some may have been lost, so an error counts as relevant.
 func (h *Host) receiveNotifications(from *nl.NetlinkSocket) (relevant bool, err error) {
 	notifications, _, err := from.Receive()
 	h.mu.Lock()
@@ -82,12 +83,15 @@ func (h *Host) isRelevant(msg syscall.NetlinkMessage) bool {
 	switch msg.Header.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		name := unix.ByteSliceToString(value(unix.IFLA_IFNAME))
-		return h.cache.hasLink(int(nl.DeserializeIfInfomsg(msg.Data).Index)) ||
-			slices.ContainsFunc(h.interfaces, func(c Interface) bool { return c.Name == name })
+		index := int(nl.DeserializeIfInfomsg(msg.Data).Index)
+		hasName := func(c Interface) bool { return c.Name == name }
+		return h.cache.hasLink(index) || slices.ContainsFunc(h.interfaces, hasName)
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		a := nl.DeserializeIfAddrmsg(msg.Data)
-		return a.Family != unix.AF_INET6 || a.Scope != unix.RT_SCOPE_LINK || h.cache.hasLink(int(a.Index))
+		isLinkLocal := a.Family == unix.AF_INET6 && a.Scope == unix.RT_SCOPE_LINK
+		return !isLinkLocal || h.cache.hasLink(int(a.Index))
 	}
+	// A route is relevant if it leads to an address that was looked up, or is a default route.
 	bits := int(nl.DeserializeRtMsg(msg.Data).Dst_len)
 	dst, _ := netip.AddrFromSlice(value(unix.RTA_DST))
 	for a := range h.cache.routes {

@@ -48,21 +48,27 @@ func (s *conntrackSocket) Close() error {
 // firewall rule needs it. Call it before the other methods, whose requests would load the kernel's module.
 func (s *conntrackSocket) mayHaveEntries() bool {
 	if s.count == nil {
-		_, err := os.Stat(conntrackCountFile) // its number would be that of this thread's namespace
+		_, err := os.Stat(conntrackCountFile) // It is not read, since this thread may be in another namespace.
 		return err == nil
 	}
 	var b [1]byte
-	_, _ = s.count.ReadAt(b[:], 0) // if that fails, there may be some
+	_, _ = s.count.ReadAt(b[:], 0) // The first digit is enough. After an error there may be entries.
 	return b[0] != '0'
 }
 
 // The states of an open tracked TCP connection, as in the kernel's nf_conntrack_tcp.h: from
 // established to waiting for the last ACK.
-const trackedEstablished, trackedLastACK = 3, 6
+const (
+	trackedEstablished = 3
+	trackedLastACK     = 6
+)
 
 func isOpenDNAT(f *conntrack.Flow) bool {
 	tcp := f.ProtoInfo.TCP
-	return f.Status.DstNAT() && tcp != nil && trackedEstablished <= tcp.State && tcp.State <= trackedLastACK
+	if tcp == nil || !f.Status.DstNAT() {
+		return false
+	}
+	return trackedEstablished <= tcp.State && tcp.State <= trackedLastACK
 }
 
 // hasOpenDNAT reports whether a TCP connection is open and has its destination translated, as those to the
@@ -88,8 +94,10 @@ func (s *conntrackSocket) listOpenDNAT(each func(key dpr.FlowKey, closing bool))
 	}
 	for i := range flows {
 		if f := &flows[i]; isOpenDNAT(f) {
-			ip, ports := f.TupleOrig.IP, f.TupleOrig.Proto
-			client, frontend := netip.AddrPortFrom(ip.SourceAddress, ports.SourcePort), netip.AddrPortFrom(ip.DestinationAddress, ports.DestinationPort)
+			ip := f.TupleOrig.IP
+			ports := f.TupleOrig.Proto
+			client := netip.AddrPortFrom(ip.SourceAddress, ports.SourcePort)
+			frontend := netip.AddrPortFrom(ip.DestinationAddress, ports.DestinationPort)
 			each(dpr.FlowKey{Client: client, Frontend: frontend}, f.ProtoInfo.TCP.State != trackedEstablished)
 		}
 	}

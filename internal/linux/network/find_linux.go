@@ -35,7 +35,8 @@ func FindAddrs(place string) (found []netip.Addr, err error) {
 		return nil, err
 	}
 	for _, is4 := range []bool{true, false} {
-		if i := slices.IndexFunc(all, func(a netlink.Addr) bool { return addrOf(&a).Is4() == is4 && matches(&a) }); i >= 0 {
+		isWanted := func(a netlink.Addr) bool { return addrOf(&a).Is4() == is4 && matches(&a) }
+		if i := slices.IndexFunc(all, isWanted); i >= 0 {
 			found = append(found, addrOf(&all[i]))
 		}
 	}
@@ -74,21 +75,24 @@ func compareAddrs(a, b netlink.Addr) int {
 // matchPlace returns a function that tells whether an address is in a place, and what to say if none is.
 func matchPlace(nl *netlink.Handle, place string, all []netlink.Addr) (matches func(*netlink.Addr) bool, noMatch string, err error) {
 	if network, err := netip.ParsePrefix(place); err == nil {
-		return func(a *netlink.Addr) bool { return network.Contains(addrOf(a)) }, "this host has no address in that network", nil
+		matches = func(a *netlink.Addr) bool { return network.Contains(addrOf(a)) }
+		return matches, "this host has no address in that network", nil
 	}
 	if place != "" {
 		link, err := nl.LinkByName(place)
 		if err != nil {
 			return nil, "", errors.New("this host has no such interface")
 		}
-		return func(a *netlink.Addr) bool { return a.LinkIndex == link.Attrs().Index }, "that interface has no address", nil
+		matches = func(a *netlink.Addr) bool { return a.LinkIndex == link.Attrs().Index }
+		return matches, "that interface has no address", nil
 	}
 	routes, err := gateway.DefaultRoutes(nl)
 	var sources []netip.Addr
 	for _, r := range routes {
 		sources = append(sources, sourceOf(&r, all))
 	}
-	return func(a *netlink.Addr) bool { return slices.Contains(sources, addrOf(a)) }, "this host has no default route with an address", err
+	matches = func(a *netlink.Addr) bool { return slices.Contains(sources, addrOf(a)) }
+	return matches, "this host has no default route with an address", err
 }
 
 // sourceOf returns the address that a route names, or else one of its interface, if possible on the gateway's network.
@@ -98,7 +102,8 @@ func sourceOf(r *gateway.Route, all []netlink.Addr) netip.Addr {
 		func(a *netlink.Addr) bool { return a.LinkIndex == r.Interface && a.Contains(r.Addr.AsSlice()) },
 		func(a *netlink.Addr) bool { return a.LinkIndex == r.Interface },
 	} {
-		if i := slices.IndexFunc(all, func(a netlink.Addr) bool { return addrOf(&a).Is6() == r.IPv6 && fits(&a) }); i >= 0 {
+		isWanted := func(a netlink.Addr) bool { return addrOf(&a).Is6() == r.IPv6 && fits(&a) }
+		if i := slices.IndexFunc(all, isWanted); i >= 0 {
 			return addrOf(&all[i])
 		}
 	}

@@ -41,18 +41,21 @@ func (h *Host) findInterfaces() error {
 		h.addInterface(name).Clients = true
 	}
 	named := len(h.cfg.Interfaces) > 0
-	for i := 0; !named && i < len(h.cfg.Frontends); i++ {
-		link, err := h.interfaceOf(interfaceAddr(h.cfg.Frontends[i], h.cfg.Node), own)
-		if err != nil {
-			return err
+	if !named {
+		for _, frontend := range h.cfg.Frontends {
+			link, err := h.interfaceOf(interfaceAddr(frontend, h.cfg.Node), own)
+			if err != nil {
+				return err
+			}
+			h.addInterface(link.Attrs().Name).Clients = true
 		}
-		h.addInterface(link.Attrs().Name).Clients = true
 	}
 	if h.cfg.Node.IsValid() {
 		switch link, err := h.interfaceOf(h.cfg.Node.Unmap(), own); {
 		case err == nil:
 			c := h.addInterface(link.Attrs().Name)
-			c.Node, c.Clients = true, c.Clients || !named
+			c.Node = true
+			c.Clients = c.Clients || !named
 		case !named: // otherwise the address may come later, as at boot
 			return setting.Within("Addr", err)
 		}
@@ -74,7 +77,8 @@ func (h *Host) findInterfaces() error {
 func (h *Host) addInterface(name string) *Interface {
 	i := slices.IndexFunc(h.interfaces, func(c Interface) bool { return c.Name == name })
 	if i < 0 {
-		i, h.interfaces = len(h.interfaces), append(h.interfaces, Interface{Name: name})
+		i = len(h.interfaces)
+		h.interfaces = append(h.interfaces, Interface{Name: name})
 	}
 	return &h.interfaces[i]
 }
@@ -128,7 +132,8 @@ func (h *Host) findEgressInterfaces() error {
 	}
 	h.cache.indexes = slices.Compact(indexes)
 	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
-		return c.IsEgressOnly() && slices.Contains(view.Interfaces, Interface{Name: c.Name})
+		withoutLink := Interface{Name: c.Name}
+		return c.IsEgressOnly() && slices.Contains(view.Interfaces, withoutLink)
 	})
 	for _, index := range h.cache.indexes {
 		switch link, err := h.nl.LinkByIndex(index); {

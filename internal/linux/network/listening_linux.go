@@ -35,8 +35,13 @@ type natRules struct {
 // natRules returns the host's recent NAT rules. There may be thousands, so they are read less often if
 // that takes long. If they cannot be read, as without nftables or while they are replaced, the last ones stay.
 func (h *Host) natRules() *dnat.Rules {
-	const atLeast, atMost = 2 * time.Second, 10 * time.Second
-	last, began := h.nat.Load(), time.Now()
+	const (
+		minLifetime         = 2 * time.Second
+		maxLifetime         = 10 * time.Second
+		lifetimePerReadTime = 20
+	)
+	last := h.nat.Load()
+	began := time.Now()
 	if last == nil {
 		last = &natRules{Rules: new(dnat.Rules)}
 	}
@@ -51,6 +56,8 @@ func (h *Host) natRules() *dnat.Rules {
 		}
 		return err
 	})
-	h.nat.Store(&natRules{rules, began.Add(min(max(20*time.Since(began), atLeast), atMost))})
+	lifetime := lifetimePerReadTime * time.Since(began)
+	lifetime = min(max(lifetime, minLifetime), maxLifetime)
+	h.nat.Store(&natRules{Rules: rules, until: began.Add(lifetime)})
 	return rules
 }

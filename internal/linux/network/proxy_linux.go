@@ -65,15 +65,14 @@ func (h *Host) RunProxies(ctx context.Context) error {
 	startProxies := func() {
 		h.proxyMu.Lock()
 		defer h.proxyMu.Unlock()
-		maps.DeleteFunc(running, func(s *neighbour.Proxy, _ bool) bool {
-			return !slices.Contains(slices.Collect(maps.Values(h.proxies)), s)
-		})
-		for name, s := range h.proxies {
-			if !running[s] {
-				running[s] = true
+		current := slices.Collect(maps.Values(h.proxies))
+		maps.DeleteFunc(running, func(proxy *neighbour.Proxy, _ bool) bool { return !slices.Contains(current, proxy) })
+		for name, proxy := range h.proxies {
+			if !running[proxy] {
+				running[proxy] = true
 				tasks.Go(ctx, func() {
-					_ = s.Run(ctx) // it fails when the interface goes down
-					h.dropProxy(name, s)
+					_ = proxy.Run(ctx) // it fails when the interface goes down
+					h.dropProxy(name, proxy)
 					h.markStale()
 				})
 			}
@@ -121,13 +120,13 @@ func (h *Host) updateNetworks() error {
 	h.proxyMu.Unlock()
 
 	var errs []error
-	for name, s := range proxies {
-		if link := needed[name]; link != nil && s.Matches(link.Index, link.HardwareAddr) {
+	for name, proxy := range proxies {
+		if link := needed[name]; link != nil && proxy.Matches(link.Index, link.HardwareAddr) {
 			delete(needed, name)
 			continue
 		}
-		errs = append(errs, s.Close())
-		h.dropProxy(name, s)
+		errs = append(errs, proxy.Close())
+		h.dropProxy(name, proxy)
 	}
 	for name := range needed {
 		errs = append(errs, h.openProxy(name))
@@ -182,9 +181,9 @@ func findAttachments(frontends []netip.Addr, before map[netip.Addr]attachment, l
 }
 
 func (h *Host) openProxy(name string) error {
-	var s *neighbour.Proxy
+	var proxy *neighbour.Proxy
 	err := h.InNamespace(func() (err error) {
-		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log, MissingAddrs: h.MissingAddrs})
+		proxy, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log, MissingAddrs: h.MissingAddrs})
 		return err
 	})
 	if err != nil {
@@ -193,20 +192,20 @@ func (h *Host) openProxy(name string) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.closed {
-		return errors.Join(os.ErrClosed, s.Close())
+		return errors.Join(os.ErrClosed, proxy.Close())
 	}
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
-	h.proxies[name] = s
+	h.proxies[name] = proxy
 	return nil
 }
 
 // dropProxy forgets a proxy that is closed, but not what it has yielded.
-func (h *Host) dropProxy(name string, s *neighbour.Proxy) {
+func (h *Host) dropProxy(name string, proxy *neighbour.Proxy) {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
 	h.collectYielded()
-	if h.proxies[name] == s {
+	if h.proxies[name] == proxy {
 		delete(h.proxies, name)
 	}
 }
@@ -219,8 +218,8 @@ func (h *Host) closeProxies() error {
 	proxies := maps.Clone(h.proxies)
 	h.proxyMu.Unlock()
 	var errs []error
-	for _, s := range proxies {
-		errs = append(errs, s.Close())
+	for _, proxy := range proxies {
+		errs = append(errs, proxy.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -259,13 +258,14 @@ func (h *Host) proxyFor(a netip.Addr) *neighbour.Proxy {
 
 // forEachProxy calls f for each interface, with the addresses that are on its networks and have not been yielded. The
 // caller holds proxyMu.
-func (h *Host) forEachProxy(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs []netip.Addr) error) error {
+func (h *Host) forEachProxy(addrs []netip.Addr, f func(proxy *neighbour.Proxy, addrs []netip.Addr) error) error {
 	h.collectYielded()
 	var errs []error
-	for name, s := range h.proxies {
-		errs = append(errs, f(s, slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool {
+	for name, proxy := range h.proxies {
+		share := slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool {
 			return h.attachmentOf(a).name != name || slices.Contains(h.yielded, a)
-		})))
+		})
+		errs = append(errs, f(proxy, share))
 	}
 	return errors.Join(errs...)
 }
@@ -278,8 +278,8 @@ func (h *Host) distributeProxied() error {
 // collectYielded brings yielded up to date. The caller holds proxyMu.
 func (h *Host) collectYielded() {
 	h.yielded = slices.DeleteFunc(slices.Clone(h.proxied), func(a netip.Addr) bool {
-		for _, s := range h.proxies {
-			if s.HasYielded(a) {
+		for _, proxy := range h.proxies {
+			if proxy.HasYielded(a) {
 				return false
 			}
 		}
@@ -319,8 +319,8 @@ func (h *Host) YieldedAddrs() []netip.Addr {
 func (h *Host) AnnounceOwners(addrs []netip.Addr) {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
-	_ = h.forEachProxy(addrs, func(s *neighbour.Proxy, addrs []netip.Addr) error {
-		s.AnnounceOwners(addrs)
+	_ = h.forEachProxy(addrs, func(proxy *neighbour.Proxy, addrs []netip.Addr) error {
+		proxy.AnnounceOwners(addrs)
 		return nil
 	})
 }
@@ -336,8 +336,8 @@ func (h *Host) Announce(addrs []netip.Addr) error {
 
 // IsAddrInUse implements Stack.
 func (h *Host) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
-	s := h.proxyFor(a)
-	return s != nil && s.IsAddrInUse(ctx, a)
+	proxy := h.proxyFor(a)
+	return proxy != nil && proxy.IsAddrInUse(ctx, a)
 }
 
 // gatewayTimeout is how long to wait for a gateway's reply.
@@ -347,8 +347,8 @@ const gatewayTimeout = 300 * time.Millisecond
 func (h *Host) IsIsolated(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, gatewayTimeout)
 	defer cancel()
-	for addr, s := range h.defaultGateways {
-		if _, err := s.Resolve(ctx, addr); err == nil {
+	for addr, proxy := range h.defaultGateways {
+		if _, err := proxy.Resolve(ctx, addr); err == nil {
 			return false
 		}
 	}
@@ -363,18 +363,21 @@ func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Proxy) bool) {
 	h.proxyMu.Unlock()
 	_ = h.InNamespace(func() error {
 		byIndex := map[int]*neighbour.Proxy{}
-		for name, s := range proxies {
+		for name, proxy := range proxies {
 			if ifi, err := net.InterfaceByName(name); err == nil {
-				byIndex[ifi.Index] = s
+				byIndex[ifi.Index] = proxy
 			}
 		}
 		gateways, err := gateway.Defaults(new(netlink.Handle), []netip.Addr{h.cfg.Node}, slices.Sorted(maps.Keys(byIndex)))
 		for _, g := range gateways {
-			s := h.proxyFor(g.Addr)
+			proxy := h.proxyFor(g.Addr)
 			if g.Addr.IsLinkLocalUnicast() { // as most are with IPv6
-				s = byIndex[g.Interface]
+				proxy = byIndex[g.Interface]
 			}
-			if s != nil && g.Addr.Is6() == h.cfg.Node.Is6() && !yield(g.Addr, s) {
+			if proxy == nil || g.Addr.Is6() != h.cfg.Node.Is6() {
+				continue
+			}
+			if !yield(g.Addr, proxy) {
 				break
 			}
 		}

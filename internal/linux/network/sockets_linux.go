@@ -23,7 +23,7 @@ func OpenSockets() (*Sockets, error) {
 		return nil, err
 	}
 	tracked, _ := openConntrack() // without tracking no port leads to a container
-	return &Sockets{diag, tracked}, nil
+	return &Sockets{diag: diag, conntrack: tracked}, nil
 }
 
 // Close releases the sockets. Afterwards all methods fail.
@@ -82,7 +82,8 @@ func (t *Sockets) HasConnection(c dpr.FlowKey, timeWait bool) bool {
 // HasListener reports whether a socket would get a SYN with the key, or whether that is unknown.
 func (t *Sockets) HasListener(c dpr.FlowKey) bool {
 	var state [1]sockdiag.State
-	return t.diag.States([]dpr.FlowKey{c}, state[:]) != nil || state[0] != sockdiag.None
+	err := t.diag.States([]dpr.FlowKey{c}, state[:])
+	return err != nil || state[0] != sockdiag.None
 }
 
 // List calls each with all open connections, and with whether one end has begun to close.

@@ -49,11 +49,13 @@ func (h *Host) View(frontends []netip.Addr) (*View, error) {
 		c := &v.Interfaces[i]
 		switch link, err := h.nl.LinkByName(c.Name); {
 		case err == nil:
-			c.Link, indexes = link, append(indexes, link.Attrs().Index)
+			c.Link = link
+			indexes = append(indexes, link.Attrs().Index)
 		case !isGone(err):
 			return nil, fmt.Errorf("interface %s: %w", c.Name, err)
 		}
 	}
+	// Only default gateways are listed.
 	// The next hops of other routes may well be peers, as with the pod networks of Kubernetes.
 	var err error
 	sources := slices.Compact(slices.SortedFunc(slices.Values(frontends), netip.Addr.Compare))
@@ -67,7 +69,8 @@ func (h *Host) View(frontends []netip.Addr) (*View, error) {
 	for _, a := range sources {
 		index, _ := v.Ingress(a)
 		if g := h.rules.FindUplink(a.Unmap(), index); g.Addr.IsValid() {
-			v.Uplinks[a.Unmap()], v.gateways = Uplink{g.Addr, h.cache.prefixes[a.Unmap()]}, append(v.gateways, g)
+			v.Uplinks[a.Unmap()] = Uplink{Gateway: g.Addr, Network: h.cache.prefixes[a.Unmap()]}
+			v.gateways = append(v.gateways, g)
 		}
 	}
 	return v, nil
@@ -136,7 +139,8 @@ func interfaceAddr(a, node netip.Addr) netip.Addr {
 func RetryDump[T any](list func() ([]T, error)) (all []T, err error) {
 	const tries = 10 // the first succeeds unless the listed things keep changing
 	for range tries {
-		if all, err = list(); !errors.Is(err, netlink.ErrDumpInterrupted) {
+		all, err = list()
+		if !errors.Is(err, netlink.ErrDumpInterrupted) {
 			break
 		}
 	}
@@ -155,7 +159,8 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 	for _, a := range addrs {
 		bits, _ := a.Mask.Size()
 		ip, _ := netip.AddrFromSlice(a.IP)
-		own[ip.Unmap()], h.cache.prefixes[ip.Unmap()] = a.LinkIndex, netip.PrefixFrom(ip.Unmap(), bits)
+		own[ip.Unmap()] = a.LinkIndex
+		h.cache.prefixes[ip.Unmap()] = netip.PrefixFrom(ip.Unmap(), bits)
 	}
 	h.cache.own = own
 	return own, nil

@@ -47,7 +47,8 @@ func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, chang
 	forwarding.Go(ctx, func() {
 		forwardNotifications(func() (bool, error) { return h.receiveNotifications(notifications) }, changed)
 	})
-	for wait := resyncPeriod; ; {
+	wait := resyncPeriod
+	for {
 		awaitChange(ctx, changed, wait)
 		if ctx.Err() != nil {
 			return nil
@@ -60,7 +61,8 @@ func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, chang
 			h.cfg.Log.Warn("the network has changed, and the repair failed: it will be tried again", "err", err)
 			wait = resyncPeriod
 		default:
-			wait = resyncPeriod * min(max(time.Since(began)/quickResync, 1), maxResyncBackoff)
+			backoff := max(time.Since(began)/quickResync, 1)
+			wait = resyncPeriod * min(backoff, maxResyncBackoff)
 		}
 	}
 }
@@ -86,7 +88,7 @@ func forwardNotifications(receive func() (relevant bool, err error), changed cha
 // a while, or when ctx is done.
 func awaitChange(ctx context.Context, changed <-chan struct{}, wait time.Duration) {
 	var deadline <-chan time.Time
-	for ; ; wait = debouncePeriod {
+	for {
 		select {
 		case <-ctx.Done():
 			return
@@ -96,6 +98,7 @@ func awaitChange(ctx context.Context, changed <-chan struct{}, wait time.Duratio
 			return
 		case <-changed:
 		}
+		wait = debouncePeriod
 		if deadline == nil {
 			deadline = time.After(maxDebounce)
 		}

@@ -18,12 +18,19 @@ func Join(p *dpr.Packet, next []byte) bool {
 	if !ok || p.Len <= hdr || p.GSO.NeedsCsum != (p.GSO.Type != dpr.GSONone) {
 		return false
 	}
-	have, more, size := p.Len-hdr, len(next)-hdr, int(p.GSO.Size)
+	have := p.Len - hdr
+	more := len(next) - hdr
+	size := int(p.GSO.Size)
 	if size == 0 {
 		size = have
 	}
-	fits := 0 < more && more <= size && have%size == 0 && p.Len+more <= min(dpr.MaxPacket, len(p.Buf)-p.Off)
-	if !fits || !sameIP(b, next, have/size) || !continuesTCP(b[l4:hdr], next[l4:hdr], have) || !checksumsOK(next, l4) {
+	// Only the last segment may be shorter than the others.
+	keepsSegmentSize := 0 < more && more <= size && have%size == 0
+	hasRoom := p.Len+more <= min(dpr.MaxPacket, len(p.Buf)-p.Off)
+	if !keepsSegmentSize || !hasRoom {
+		return false
+	}
+	if !sameIP(b, next, have/size) || !continuesTCP(b[l4:hdr], next[l4:hdr], have) || !checksumsOK(next, l4) {
 		return false
 	}
 	if p.GSO.Type == dpr.GSONone {
@@ -33,7 +40,14 @@ func Join(p *dpr.Packet, next []byte) bool {
 	}
 	p.Len += copy(p.Buf[p.Off+p.Len:], next[hdr:])
 	b = p.Bytes()
-	p.GSO = dpr.GSO{Type: dpr.GSOTCP6, NeedsCsum: true, CsumStart: uint16(l4), CsumOffset: tcpCsumOff, HdrLen: uint16(hdr), Size: uint16(size)}
+	p.GSO = dpr.GSO{
+		Type:       dpr.GSOTCP6,
+		NeedsCsum:  true,
+		CsumStart:  uint16(l4),
+		CsumOffset: tcpCsumOff,
+		HdrLen:     uint16(hdr),
+		Size:       uint16(size),
+	}
 	if l4 == header.IPv4Len {
 		p.GSO.Type = dpr.GSOTCP4
 		header.IPv4(b).SetTotalLen(p.Len)
@@ -54,9 +68,11 @@ func plainTCP(b []byte) (l4, hdr int, ok bool) {
 		return 0, 0, false
 	}
 	if ip := header.IPv4(b); header.Version(b) == 4 {
-		l4, ok = header.IPv4Len, ip.HeaderLen() == header.IPv4Len && ip.Protocol() == header.ProtoTCP && !ip.More() && ip.FragOffset() == 0
+		l4 = header.IPv4Len
+		ok = ip.HeaderLen() == header.IPv4Len && ip.Protocol() == header.ProtoTCP && !ip.More() && ip.FragOffset() == 0
 	} else {
-		l4, ok = header.IPv6Len, header.IPv6(b).NextHeader() == header.ProtoTCP
+		l4 = header.IPv6Len
+		ok = header.IPv6(b).NextHeader() == header.ProtoTCP
 	}
 	if !ok || len(b) < l4+header.TCPLen {
 		return 0, 0, false
@@ -70,21 +86,30 @@ func sameIP(b, next []byte, index int) bool {
 	if header.Version(next) == 6 { // all but the length
 		return bytes.Equal(b[:4], next[:4]) && bytes.Equal(b[6:header.IPv6Len], next[6:header.IPv6Len])
 	}
-	return bytes.Equal(b[:2], next[:2]) && header.IPv4(next).ID() == header.IPv4(b).ID()+uint16(index) &&
-		bytes.Equal(b[6:ip4CsumOff], next[6:ip4CsumOff]) && bytes.Equal(b[ip4CsumOff+2:header.IPv4Len], next[ip4CsumOff+2:header.IPv4Len])
+	return bytes.Equal(b[:2], next[:2]) && // version, header length, type of service
+		header.IPv4(next).ID() == header.IPv4(b).ID()+uint16(index) &&
+		bytes.Equal(b[6:ip4CsumOff], next[6:ip4CsumOff]) && // flags, TTL, protocol
+		bytes.Equal(b[ip4CsumOff+2:header.IPv4Len], next[ip4CsumOff+2:header.IPv4Len]) // addresses
 }
 
 // continuesTCP reports whether the header next differs from first only by starting so many bytes later,
 // and perhaps by PSH, which ends a GSO packet.
 func continuesTCP(first, next header.TCP, later int) bool {
-	return first.Flags()&^header.ECE == header.ACK && next.Flags()&^header.PSH == first.Flags() &&
-		next.Seq() == first.Seq()+uint32(later) && next.Window() == first.Window() &&
-		bytes.Equal(first[:4], next[:4]) && bytes.Equal(first[8:13], next[8:13]) && // ports; acknowledgement and header length
-		bytes.Equal(first[tcpCsumOff+2:], next[tcpCsumOff+2:])
+	return first.Flags()&^header.ECE == header.ACK &&
+		next.Flags()&^header.PSH == first.Flags() &&
+		next.Seq() == first.Seq()+uint32(later) &&
+		next.Window() == first.Window() &&
+		bytes.Equal(first[:4], next[:4]) && // ports
+		bytes.Equal(first[8:13], next[8:13]) && // acknowledgement and header length
+		bytes.Equal(first[tcpCsumOff+2:], next[tcpCsumOff+2:]) // urgent pointer and options
 }
 
 func checksumsOK(b []byte, l4 int) bool {
-	return (l4 != header.IPv4Len || header.IPv4(b).ChecksumOK()) && checksum.Fold(checksum.Sum(b[l4:], pseudoSum(b, l4))) == 0xffff
+	is4 := l4 == header.IPv4Len
+	if is4 && !header.IPv4(b).ChecksumOK() {
+		return false
+	}
+	return checksum.Fold(checksum.Sum(b[l4:], pseudoSum(b, l4))) == 0xffff
 }
 
 func pseudoSum(b []byte, l4 int) uint32 {

@@ -41,7 +41,7 @@ func TrimPadding(b []byte) (packet []byte, ok bool) {
 }
 
 // CompleteChecksum computes the transport checksum of an ordinary packet whose GSO says that it is
-// partial, and clears that flag. A packet without the flag is left alone. Complete returns
+// partial, and clears that flag. A packet without the flag is left alone. It returns
 // false, and changes nothing, if the checksum would be outside the packet or p is a
 // GSO packet.
 func CompleteChecksum(p *dpr.Packet) bool {
@@ -52,7 +52,8 @@ func CompleteChecksum(p *dpr.Packet) bool {
 		return true
 	}
 	b := p.Bytes()
-	start, field := int(p.GSO.CsumStart), int(p.GSO.CsumStart)+int(p.GSO.CsumOffset)
+	start := int(p.GSO.CsumStart)
+	field := start + int(p.GSO.CsumOffset)
 	if field+2 > len(b) {
 		return false
 	}

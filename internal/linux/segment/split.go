@@ -34,31 +34,44 @@ func (s *Splitter) Start(p *dpr.Packet) bool {
 		if !CompleteChecksum(p) || p.Len == 0 {
 			return false
 		}
-		s.pkt, s.size, s.n = *p, p.Len, 1
+		s.pkt = *p
+		s.size = p.Len
+		s.n = 1
 		return true
 	}
 	l4, hdr, ok := checkGSO(p)
 	if !ok {
 		return false
 	}
-	payload, size := p.Len-hdr, int(p.GSO.Size)
-	s.pkt, s.l4, s.hdr, s.size, s.at = *p, l4, hdr, size, hdr
+	payload := p.Len - hdr
+	size := int(p.GSO.Size)
+	s.pkt = *p
+	s.l4 = l4
+	s.hdr = hdr
+	s.size = size
+	s.at = hdr
 	s.n = max(1, (payload+size-1)/size)
 	field := be.Uint16(p.Bytes()[l4+int(p.GSO.CsumOffset):])
-	s.partial = uint32(field) + uint32(^uint16(p.Len-l4))
+	s.partial = uint32(field) + uint32(^uint16(p.Len-l4)) // Adding the complement subtracts the length.
 	return true
 }
 
 // checkGSO checks that the headers of p and its GSO agree. It returns the
 // offsets of its transport header and of its payload.
 func checkGSO(p *dpr.Packet) (l4, hdr int, ok bool) {
-	b, g := p.Bytes(), p.GSO
+	b := p.Bytes()
+	g := p.GSO
 	l4 = int(g.CsumStart)
-	if !g.NeedsCsum || g.Size == 0 || len(b) > dpr.MaxPacket || l4 < header.IPv4Len || l4+header.UDPLen > len(b) {
+	if !g.NeedsCsum || g.Size == 0 || len(b) > dpr.MaxPacket {
+		return 0, 0, false
+	}
+	if l4 < header.IPv4Len || l4+header.UDPLen > len(b) {
 		return 0, 0, false
 	}
 	is4 := header.Version(b) == 4
-	if is4 && header.IPv4(b).HeaderLen() != l4 || !is4 && (header.Version(b) != 6 || l4 < header.IPv6Len) {
+	followsIPv4 := is4 && header.IPv4(b).HeaderLen() == l4
+	followsIPv6 := header.Version(b) == 6 && l4 >= header.IPv6Len
+	if !followsIPv4 && !followsIPv6 {
 		return 0, 0, false
 	}
 	switch g.Type {
@@ -93,8 +106,12 @@ func (s *Splitter) Next(dst []dpr.Packet) (n int, ok bool) {
 		hdr, payload := s.Segment(buf[dpr.Headroom:])
 		copy(buf[dpr.Headroom+len(hdr):], payload)
 		dst[n] = dpr.Packet{
-			Buf: buf, Off: dpr.Headroom, Len: len(hdr) + len(payload),
-			Peer: s.pkt.Peer, Mode: s.pkt.Mode, Verdict: s.pkt.Verdict,
+			Buf:     buf,
+			Off:     dpr.Headroom,
+			Len:     len(hdr) + len(payload),
+			Peer:    s.pkt.Peer,
+			Mode:    s.pkt.Mode,
+			Verdict: s.pkt.Verdict,
 		}
 		n++
 	}
@@ -110,7 +127,8 @@ func (s *Splitter) HeaderLen() int { return s.hdr }
 func (s *Splitter) Segment(buf []byte) (hdr, payload []byte) {
 	b := s.pkt.Bytes()
 	end := min(s.at+s.size, len(b))
-	hdr, payload = buf[:s.hdr], b[s.at:end]
+	hdr = buf[:s.hdr]
+	payload = b[s.at:end]
 	if s.hdr > 0 {
 		copy(hdr, b)
 		s.writeIPHeader(hdr, len(payload))
@@ -128,7 +146,8 @@ func (s *Splitter) writeIPHeader(hdr []byte, payload int) {
 		return
 	}
 	ip := header.IPv4(hdr)
-	length, id := ip.TotalLen(), ip.ID()
+	length := ip.TotalLen()
+	id := ip.ID()
 	ip.SetTotalLen(s.hdr + payload)
 	ip.SetID(id + uint16(s.index))
 	sum := checksum.Update16(ip.Checksum(), uint16(length), uint16(s.hdr+payload))

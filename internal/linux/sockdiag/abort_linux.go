@@ -38,12 +38,14 @@ type identity struct {
 // that it aborts.
 func (s *Socket) Abort(wanted func(c dpr.FlowKey, idle time.Duration) bool) (n int, err error) {
 	list, err := s.findConnections(wanted)
-	for ; err == nil && len(list) > 0; list = list[min(batchSize, len(list)):] {
+	for err == nil && len(list) > 0 {
+		batch := list[:min(batchSize, len(list))]
+		list = list[len(batch):]
 		if n > 0 {
 			time.Sleep(abortPause)
 		}
 		var ended int
-		ended, err = s.destroy(list[:min(batchSize, len(list))])
+		ended, err = s.destroy(batch)
 		n += ended
 	}
 	if err != nil {
@@ -58,7 +60,7 @@ func (s *Socket) findConnections(wanted func(c dpr.FlowKey, idle time.Duration) 
 	withInfo.extensions = 1 << (attrInfo - 1)
 	err = s.dump(withInfo, func(msg []byte) {
 		if wanted(pairOf(msg), idleTimeOf(msg)) {
-			list = append(list, identity{msg[0], [sizeofID]byte(msg[offMsgID:])})
+			list = append(list, identity{family: msg[0], id: [sizeofID]byte(msg[offMsgID:])})
 		}
 	})
 	return list, err
@@ -69,7 +71,8 @@ func (s *Socket) findConnections(wanted func(c dpr.FlowKey, idle time.Duration) 
 // both have been silent. The kernel's clock ticks every few milliseconds, and within one tick the server is taken
 // to have been the last, since most responses come that fast.
 func IdleTime(info *unix.TCPInfo) time.Duration {
-	clientWasLast := info.Bytes_received > 0 && (info.Last_data_recv < info.Last_data_sent || info.Bytes_acked == 0)
+	serverWasLast := info.Bytes_acked > 0 && info.Last_data_sent <= info.Last_data_recv // Both times are ages.
+	clientWasLast := info.Bytes_received > 0 && !serverWasLast
 	if clientWasLast || info.Unacked > 0 || info.Notsent_bytes > 0 {
 		return 0
 	}
@@ -89,7 +92,7 @@ func idleTimeOf(msg []byte) time.Duration {
 			copy(unsafe.Slice((*byte)(unsafe.Pointer(&info)), unsafe.Sizeof(info)), attrs[unix.SizeofRtAttr:length])
 			return IdleTime(&info)
 		}
-		attrs = attrs[min((length+3)&^3, len(attrs)):]
+		attrs = attrs[min(paddedLen(length), len(attrs)):]
 	}
 	if State(msg[1]) == FinWait2 {
 		return math.MaxInt64
@@ -136,7 +139,8 @@ func (s *Socket) dumpFamily(of selection, family byte, each func(msg []byte)) er
 	s.seq++
 	var r []byte
 	s.out, r = appendHead(s.out[:0], seq, sockDiagFamily, unix.NLM_F_DUMP, family)
-	r[1], r[2] = of.protocol, of.extensions
+	r[1] = of.protocol
+	r[2] = of.extensions
 	binary.NativeEndian.PutUint32(r[4:], of.states)
 	binary.BigEndian.PutUint16(r[offReqID:], of.port)
 	if err := s.send(); err != nil {
@@ -178,7 +182,7 @@ func pairOf(msg []byte) dpr.FlowKey {
 		}
 		return netip.AddrPortFrom(a, binary.BigEndian.Uint16(id[port:]))
 	}
-	return dpr.FlowKey{Frontend: end(0, 4), Client: end(2, 20)}
+	return dpr.FlowKey{Frontend: end(offLocalPort, offLocalAddr), Client: end(offRemotePort, offRemoteAddr)}
 }
 
 // destroy aborts a batch of connections. Those that have already ended do not count.

@@ -56,6 +56,18 @@ const (
 	receiveTimeout = 5 * time.Second
 )
 
+// The offsets in struct inet_diag_sockid.
+const (
+	offLocalPort  = 0
+	offRemotePort = 2
+	offLocalAddr  = 4
+	offRemoteAddr = 20
+	offCookie     = 40
+)
+
+// paddedLen rounds a length up to netlink's alignment of four bytes.
+func paddedLen(length int) int { return (length + 3) &^ 3 }
+
 // Open opens a socket.
 func Open() (*Socket, error) {
 	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.NETLINK_SOCK_DIAG)
@@ -95,7 +107,8 @@ func (s *Socket) States(keys []dpr.FlowKey, states []State) error {
 		if err := s.queryStates(keys[:n], states[:n]); err != nil {
 			return fmt.Errorf("sockdiag: %w", err)
 		}
-		keys, states = keys[n:], states[n:]
+		keys = keys[n:]
+		states = states[n:]
 	}
 	return nil
 }
@@ -157,29 +170,33 @@ func appendHead(b []byte, seq uint32, kind, flags uint16, family byte) (all, r [
 	ne := binary.NativeEndian
 	at := len(b)
 	b = append(b, make([]byte, unix.SizeofNlMsghdr+sizeofReq)...)
-	h, r := b[at:], b[at+unix.SizeofNlMsghdr:]
+	h := b[at:]
+	r = b[at+unix.SizeofNlMsghdr:]
 	ne.PutUint32(h[0:], unix.SizeofNlMsghdr+sizeofReq)
 	ne.PutUint16(h[4:], kind)
 	ne.PutUint16(h[6:], unix.NLM_F_REQUEST|flags)
 	ne.PutUint32(h[8:], seq)
-	r[0], r[1] = family, unix.IPPROTO_TCP
+	r[0] = family
+	r[1] = unix.IPPROTO_TCP
 	ne.PutUint32(r[4:], ^uint32(0)) // in any state
 	return b, r
 }
 
 // appendRequest appends a request about one connection.
 func appendRequest(b []byte, seq uint32, p *dpr.FlowKey) []byte {
-	local, remote := p.Frontend.Addr().Unmap(), p.Client.Addr().Unmap()
+	local := p.Frontend.Addr().Unmap()
+	remote := p.Client.Addr().Unmap()
 	family := byte(unix.AF_INET6)
 	if local.Is4() {
 		family = unix.AF_INET
 	}
 	b, r := appendHead(b, seq, sockDiagFamily, 0, family)
-	binary.BigEndian.PutUint16(r[8:], p.Frontend.Port())
-	binary.BigEndian.PutUint16(r[10:], p.Client.Port())
-	copy(r[12:28], local.AsSlice())
-	copy(r[28:44], remote.AsSlice())
-	binary.NativeEndian.PutUint64(r[48:], ^uint64(0)) // any cookie
+	id := r[offReqID:]
+	binary.BigEndian.PutUint16(id[offLocalPort:], p.Frontend.Port())
+	binary.BigEndian.PutUint16(id[offRemotePort:], p.Client.Port())
+	copy(id[offLocalAddr:], local.AsSlice())
+	copy(id[offRemoteAddr:], remote.AsSlice())
+	binary.NativeEndian.PutUint64(id[offCookie:], ^uint64(0)) // any cookie
 	return b
 }
 
@@ -194,9 +211,10 @@ func parse(b []byte, first uint32, n int, handle func(i int, kind uint16, body [
 		if length < unix.SizeofNlMsghdr || length > len(b) {
 			return got, errShort
 		}
-		body, kind := b[unix.SizeofNlMsghdr:length], ne.Uint16(b[4:])
+		body := b[unix.SizeofNlMsghdr:length]
+		kind := ne.Uint16(b[4:])
 		i := ne.Uint32(b[8:]) - first
-		b = b[min((length+3)&^3, len(b)):]
+		b = b[min(paddedLen(length), len(b)):]
 		if i >= uint32(n) {
 			continue
 		}

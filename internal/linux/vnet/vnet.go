@@ -13,6 +13,16 @@ import (
 // numbers are in the host's byte order.
 const Len = 10
 
+// The offsets of the fields in a virtio_net_hdr.
+const (
+	offFlags      = 0
+	offType       = 1
+	offHdrLen     = 2
+	offSize       = 4
+	offCsumStart  = 6
+	offCsumOffset = 8
+)
+
 const (
 	needsCsum = 0x01 // in flags
 
@@ -38,20 +48,21 @@ var native = binary.NativeEndian
 // again, since h has the length of the kernel's linear data. link is the length of the link-layer
 // header between h and b, which counts in the offsets of h.
 func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
-	if h[0]&needsCsum != 0 {
+	if h[offFlags]&needsCsum != 0 {
 		g.NeedsCsum = true
-		g.CsumStart, g.CsumOffset = native.Uint16(h[6:])-uint16(link), native.Uint16(h[8:])
+		g.CsumStart = native.Uint16(h[offCsumStart:]) - uint16(link)
+		g.CsumOffset = native.Uint16(h[offCsumOffset:])
 		if int(g.CsumStart)+int(g.CsumOffset)+2 > len(b) {
 			return g, false
 		}
 	}
 	hdr := int(g.CsumStart)
-	switch h[1] &^ gsoECN {
+	switch h[offType] &^ gsoECN {
 	case gsoNone:
 		return g, true
 	case gsoTCP4, gsoTCP6:
 		g.Type = dpr.GSOTCP4
-		if h[1]&^gsoECN == gsoTCP6 {
+		if h[offType]&^gsoECN == gsoTCP6 {
 			g.Type = dpr.GSOTCP6
 		}
 		if hdr+tcpMinLen > len(b) {
@@ -64,7 +75,8 @@ func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
 	default:
 		return g, false
 	}
-	g.HdrLen, g.Size = uint16(hdr), native.Uint16(h[4:])
+	g.HdrLen = uint16(hdr)
+	g.Size = native.Uint16(h[offSize:])
 	return g, g.NeedsCsum && g.Size > 0 && hdr <= len(b)
 }
 
@@ -72,23 +84,25 @@ func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
 func Put(h, b []byte, g dpr.GSO, link int) {
 	clear(h[:Len])
 	if g.NeedsCsum {
-		h[0] = needsCsum
-		native.PutUint16(h[6:], g.CsumStart+uint16(link))
-		native.PutUint16(h[8:], g.CsumOffset)
+		h[offFlags] = needsCsum
+		native.PutUint16(h[offCsumStart:], g.CsumStart+uint16(link))
+		native.PutUint16(h[offCsumOffset:], g.CsumOffset)
 	}
 	switch g.Type {
 	case dpr.GSONone:
 		return
 	case dpr.GSOTCP4:
-		h[1] = gsoTCP4
+		h[offType] = gsoTCP4
 	case dpr.GSOTCP6:
-		h[1] = gsoTCP6
+		h[offType] = gsoTCP6
 	case dpr.GSOUDP:
-		h[1] = gsoUDP
+		h[offType] = gsoUDP
 	}
-	if at := int(g.CsumStart) + tcpFlags; g.Type != dpr.GSOUDP && at < len(b) && b[at]&tcpCWR != 0 {
-		h[1] |= gsoECN
+	flagsAt := int(g.CsumStart) + tcpFlags
+	hasTCPFlags := g.Type != dpr.GSOUDP && flagsAt < len(b)
+	if hasTCPFlags && b[flagsAt]&tcpCWR != 0 {
+		h[offType] |= gsoECN
 	}
-	native.PutUint16(h[2:], g.HdrLen+uint16(link))
-	native.PutUint16(h[4:], g.Size)
+	native.PutUint16(h[offHdrLen:], g.HdrLen+uint16(link))
+	native.PutUint16(h[offSize:], g.Size)
 }
