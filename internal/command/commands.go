@@ -79,7 +79,9 @@ func runCommand(controller daemon.Controller) *cobra.Command {
 
 func checkCommand(controller daemon.Controller) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "check", Short: "Check a configuration, and whether this host is ready for it", Args: cli.ArgCount(0, 0),
+		Use:   "check",
+		Short: "Check a configuration, and whether this host is ready for it",
+		Args:  cli.ArgCount(0, 0),
 		Long: `Check a configuration, and whether a router with this configuration could run on this host as this user.
 It takes the steps of "carom run" up to the first that would affect traffic, and undoes them. Beside a running
 router it is harmless, and says whether a restart would succeed.
@@ -109,14 +111,19 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 
 func versionCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "version", Short: "Print the version of this program", Args: cli.ArgCount(0, 0),
-		Run: func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), inspect.Version()) },
+		Use:   "version",
+		Short: "Print the version of this program",
+		Args:  cli.ArgCount(0, 0),
+		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), inspect.Version()) },
 	}
 }
 
 func manCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "man FOLDER", Short: "Write the manual pages into a folder, one for each command", Args: cli.ArgCount(1, 1), Hidden: true,
+		Use:    "man FOLDER",
+		Short:  "Write the manual pages into a folder, one for each command",
+		Args:   cli.ArgCount(1, 1),
+		Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Section: "8", Source: "carom " + inspect.Version(), Manual: "carom"}, args[0])
 		},

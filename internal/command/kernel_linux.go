@@ -27,7 +27,9 @@ func kernelCommands() []*cobra.Command { return []*cobra.Command{removeCommand()
 
 func removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: cli.ArgCount(0, 0),
+		Use:   "remove",
+		Short: "Retire this host, and remove what its stopped router has left in the kernel",
+		Args:  cli.ArgCount(0, 0),
 		Long: `Tell the cluster that this host has left for good, so that no other host takes over its addresses, and
 remove what its stopped router has left in the kernel. Connections that need that end: those that were
 redirected, from this host or to it, and those whose client port was changed. If there are any, this
@@ -36,10 +38,12 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 	file := cli.ConfigFlag(cmd)
 	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		pin, socket := bpf.DefaultPin, config.DefaultSocket
-		s, wrong := config.Read(*file) // even without a configuration, the rest can be removed
-		if wrong == nil {
-			pin, socket = s.Pin, s.Socket
+		pin := bpf.DefaultPin
+		socket := config.DefaultSocket
+		s, readErr := config.Read(*file) // even without a configuration, the rest can be removed
+		if readErr == nil {
+			pin = s.Pin
+			socket = s.Socket
 		}
 		if conn, err := net.Dial("unix", socket); err == nil {
 			conn.Close()
@@ -49,8 +53,9 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			return err
 		}
 		left, err := bpf.ReadLeftovers(pin)
-		steered, failed := userspace.CountLeftoverFlows()
-		left.Connections, err = left.Connections+steered, errors.Join(err, failed)
+		steered, countErr := userspace.CountLeftoverFlows()
+		left.Connections += steered
+		err = errors.Join(err, countErr)
 		switch {
 		case *force:
 		case err != nil:
@@ -58,11 +63,14 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		case left.Connections > 0:
 			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", inspect.FormatConns(left.Connections))
 		}
-		if wrong == nil {
+		if readErr == nil {
 			s.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
 			err = node.Remove(cmd.Context(), s.Config)
-		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove(), steer.RemoveGuard()); err == nil {
-			err = explainNoPeerNotified(wrong)
+		} else {
+			err = errors.Join(bpf.Remove(pin), userspace.Remove(), steer.RemoveGuard())
+			if err == nil {
+				err = explainNoPeerNotified(readErr)
+			}
 		}
 		if errors.Is(err, node.ErrNoPeerNotified) {
 			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+setting.StripPackageNames(err.Error()))
@@ -93,7 +101,9 @@ func explainNoPeerNotified(readErr error) error {
 
 func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: cli.ArgCount(0, 0),
+		Use:   "guard",
+		Short: "At boot: keep the kernel from resetting redirected connections until the router runs",
+		Args:  cli.ArgCount(0, 0),
 		Long: `Run this at boot, after the firewall is loaded and before the network is up. An nftables rule then drops
 the resets from the services' TCP ports, until the router has learnt its connections from the peers, or until the
 timeout. Of the configuration it reads only the services' protocols and ports. Beside a running router it does nothing.`,

@@ -71,9 +71,15 @@ func isJournal(stream string, to io.Writer) bool {
 type journal struct{ io.Writer }
 
 func (j journal) Write(line []byte) (int, error) {
-	for _, p := range [][2]string{{"level=ERROR ", "<3>"}, {"level=WARN ", "<4>"}, {"level=INFO ", "<6>"}, {"level=DEBUG ", "<7>"}} {
-		if rest, ok := bytes.CutPrefix(line, []byte(p[0])); ok {
-			_, err := j.Writer.Write(append([]byte(p[1]), rest...))
+	priorities := []struct{ level, prefix string }{
+		{"level=ERROR ", "<3>"},
+		{"level=WARN ", "<4>"},
+		{"level=INFO ", "<6>"},
+		{"level=DEBUG ", "<7>"},
+	}
+	for _, p := range priorities {
+		if rest, ok := bytes.CutPrefix(line, []byte(p.level)); ok {
+			_, err := j.Writer.Write(append([]byte(p.prefix), rest...))
 			return len(line), err
 		}
 	}

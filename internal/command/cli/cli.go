@@ -29,7 +29,8 @@ var ErrUnreachable = errors.New("the router cannot be reached")
 
 // Execute runs the subcommand that the arguments name, prints its error, and returns the exit status.
 func Execute(ctx context.Context, root *cobra.Command, args []string, out, errs io.Writer) int {
-	root.SilenceUsage, root.SilenceErrors = true, true
+	root.SilenceUsage = true
+	root.SilenceErrors = true
 	root.SetFlagErrorFunc(UsageError)
 	root.SetArgs(args)
 	root.SetOut(out)

@@ -111,7 +111,8 @@ func clientFlag(cmd *cobra.Command) func() *Client {
 		}
 		path := config.DefaultSocket
 		if file := cmd.Flags().Lookup("config"); file != nil {
-			if path = config.SocketOf(file.Value.String()); file.Changed {
+			path = config.SocketOf(file.Value.String())
+			if file.Changed {
 				return New(path)
 			}
 		}

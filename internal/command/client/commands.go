@@ -45,16 +45,20 @@ const watchInterval = 2 * time.Second
 
 func statusCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "status", Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped", Args: cli.ArgCount(0, 0),
+		Use:   "status",
+		Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped",
+		Args:  cli.ArgCount(0, 0),
 		Long: `Show the whole cluster, as this host sees it. OPEN is the number of connections that a host serves now.
 WAITING counts its unanswered requests, and MEAN WAIT is how long a connection has waited in the last minute.
 The other figures count since its router started: connections that clients dialled there, that it served,
 that it redirected to other hosts, and that it received from them.`,
 	}
-	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect := clientFlag(cmd)
+	asJSON := jsonFlag(cmd)
 	watch := cmd.Flags().BoolP("watch", "w", false, "update every two seconds")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		ctx, out := cmd.Context(), cmd.OutOrStdout()
+		ctx := cmd.Context()
+		out := cmd.OutOrStdout()
 		for {
 			var v inspect.Cluster
 			err := connect().Do(ctx, "GET", "/api/cluster", nil, &v)
@@ -83,11 +87,14 @@ that it redirected to other hosts, and that it received from them.`,
 
 func explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "explain CLIENT[:PORT]", Short: "Show which host serves a client, and why", Args: cli.ArgCount(1, 1),
+		Use:   "explain CLIENT[:PORT]",
+		Short: "Show which host serves a client, and why",
+		Args:  cli.ArgCount(1, 1),
 		Long: fmt.Sprintf(`Show which host serves a client's connections, which is their entry host, since when, and what the policy
 knew about the candidates when it chose. Each host remembers its last %d choices.`, choices.Max),
 	}
-	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect := clientFlag(cmd)
+	asJSON := jsonFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if _, err := inspect.ParseClient(args[0]); err != nil {
 			return cli.UsageError(cmd, err)
@@ -118,7 +125,8 @@ knew about the candidates when it chose. Each host remembers its last %d choices
 
 func flowsCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "flows", Short: "List the connections of the whole cluster", Args: cli.ArgCount(0, 0)}
-	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect := clientFlag(cmd)
+	asJSON := jsonFlag(cmd)
 	filters := make(map[string]*string)
 	for name, what := range map[string]string{
 		"service": "only those of this `service`", "client": "only those from this client: `address` or address:port",
@@ -126,7 +134,7 @@ func flowsCommand() *cobra.Command {
 	} {
 		filters[name] = cmd.Flags().String(name, "", what)
 	}
-	_ = cmd.RegisterFlagCompletionFunc("host", completeHostIDs(connect)) // there is such a flag
+	_ = cmd.RegisterFlagCompletionFunc("host", completeHostIDs(connect)) // This fails only for an unknown flag.
 	limit := cmd.Flags().Int("limit", 0, "show at most this `many`; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		query := make(url.Values)
@@ -148,7 +156,8 @@ func flowsCommand() *cobra.Command {
 const batchRows = 1000
 
 func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
-	table, now := newTable(out), time.Now()
+	table := newTable(out)
+	now := time.Now()
 	if !asJSON {
 		fmt.Fprintln(table, "SERVICE\tCLIENT\tFRONTEND\tENTRY HOST\tSERVED BY\tSTATE\tAGE")
 	}
@@ -182,10 +191,13 @@ func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 
 func eventsCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "events", Short: "Show what has happened in the cluster", Args: cli.ArgCount(0, 0),
-		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", events.Max),
+		Use:   "events",
+		Short: "Show what has happened in the cluster",
+		Args:  cli.ArgCount(0, 0),
+		Long:  fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", events.Max),
 	}
-	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
+	connect := clientFlag(cmd)
+	asJSON := jsonFlag(cmd)
 	since := cmd.Flags().Duration("since", 24*time.Hour, "show only events newer than this `duration`, such as 90m")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		begin := time.Now().Add(-*since).UTC().Format(time.RFC3339Nano)
@@ -194,7 +206,8 @@ func eventsCommand() *cobra.Command {
 			return err
 		}
 		defer in.Close()
-		for lines := json.NewDecoder(in); ; {
+		lines := json.NewDecoder(in)
+		for {
 			var e struct {
 				events.Event
 				Error string
@@ -243,7 +256,9 @@ func hostOrSelf(ctx context.Context, c *Client, args []string) (string, error) {
 
 func drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: cli.ArgCount(0, 1),
+		Use:   "drain [HOST]",
+		Short: "Keep new connections away from a host; default: this one",
+		Args:  cli.ArgCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
 still dial there, unless the service lists the client as direct. Its open connections continue.
 It stays drained until undrain, also if its router restarts.
@@ -260,7 +275,8 @@ A program that embeds the router forgets the drain when it exits.`,
 			return err
 		}
 		var h inspect.Host
-		if err := connect().Do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", status.Drain{NoNewFlows: true, NoRedirects: *keep}, &h); err != nil {
+		drain := status.Drain{NoNewFlows: true, NoRedirects: *keep}
+		if err := connect().Do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", drain, &h); err != nil {
 			return err
 		}
 		out := sanitizer{cmd.OutOrStdout()}
@@ -316,7 +332,8 @@ const (
 
 // awaitDrained waits until a host's server may be restarted, and prints how many connections are left.
 func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) error {
-	propagated, last := time.Now().Add(drainPropagation), ""
+	propagated := time.Now().Add(drainPropagation)
+	last := ""
 	for {
 		var h inspect.Host
 		err := c.Do(ctx, "GET", "/api/hosts/"+url.PathEscape(host), nil, &h)
@@ -358,22 +375,30 @@ func undrainCommand() *cobra.Command {
 
 func doctorCommand(examineStopped Examiner) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "doctor", Short: "Find common problems, on hosts and between them, and say how to fix them", Args: cli.ArgCount(0, 0),
+		Use:   "doctor",
+		Short: "Find common problems, on hosts and between them, and say how to fix them",
+		Args:  cli.ArgCount(0, 0),
 		Long: `Check what often goes wrong, on each host and from each host to each other: privileges, kernel, firewalls,
 source filters, full-size packets, NAT, keys and IDs, settings that differ, clocks, a full connection tracking
 table, the cluster's name in DNS. With "policy: stay", also say whether balancing would help.
 The exit status is 1 if something is wrong. If no router is running, only this host is checked.`,
 	}
-	connect, asJSON, file := clientFlag(cmd), jsonFlag(cmd), cli.ConfigFlag(cmd)
+	connect := clientFlag(cmd)
+	asJSON := jsonFlag(cmd)
+	file := cli.ConfigFlag(cmd)
 	name := cmd.Flags().String("name", "", "compare this `name` in DNS with the hosts; default: dns.name of the configuration")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		out, list := cmd.OutOrStdout(), []doctor.Finding(nil)
+		out := cmd.OutOrStdout()
+		var list []doctor.Finding
 		err := connect().Do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &list)
 		if errors.Is(err, cli.ErrUnreachable) {
-			if s, wrong := config.Read(*file); wrong == nil {
+			s, readErr := config.Read(*file)
+			_, statErr := os.Stat(*file)
+			expectsFile := !os.IsNotExist(statErr) || cmd.Flags().Changed("config") // An embedded router has no file.
+			if readErr == nil {
 				list = examineStopped(cmd.Context(), s)
-			} else if _, missing := os.Stat(*file); !os.IsNotExist(missing) || cmd.Flags().Changed("config") { // an embedded router has no file
-				err = errors.Join(err, wrong)
+			} else if expectsFile {
+				err = errors.Join(err, readErr)
 			}
 		}
 		if *asJSON {
@@ -384,7 +409,8 @@ The exit status is 1 if something is wrong. If no router is running, only this h
 			err = errors.Join(err, showFindings(out, list))
 		}
 		checks := len(list)
-		if bad := slices.DeleteFunc(list, func(f doctor.Finding) bool { return f.Level != "bad" }); err == nil && len(bad) > 0 {
+		bad := slices.DeleteFunc(list, func(f doctor.Finding) bool { return f.Level != "bad" })
+		if err == nil && len(bad) > 0 {
 			err = fmt.Errorf("%d of %d checks failed", len(bad), checks)
 		}
 		return err
@@ -394,7 +420,9 @@ The exit status is 1 if something is wrong. If no router is running, only this h
 
 func pageCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "page", Short: "Print the link to the cluster's page, with the secret that gives full access", Args: cli.ArgCount(0, 0),
+		Use:   "page",
+		Short: "Print the link to the cluster's page, with the secret that gives full access",
+		Args:  cli.ArgCount(0, 0),
 	}
 	connect := clientFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -413,7 +441,9 @@ func pageCommand() *cobra.Command {
 
 func forgetCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "forget HOST", Short: "Retire a host that has failed and will not return", Args: cli.ArgCount(1, 1),
+		Use:   "forget HOST",
+		Short: "Retire a host that has failed and will not return",
+		Args:  cli.ArgCount(1, 1),
 		Long: `Retire a host that no longer reports, as "carom remove" there would have. No host takes over its addresses
 any more, so they can be given away. Connections that it served, or whose entry host it was, end. The other
 hosts learn of it from this one. If the host does return, it joins like a new one.`,

@@ -108,7 +108,8 @@ func showHost(table io.Writer, h *inspect.Host, now time.Time) {
 		s, isService := h.Services[name]
 		who := []string{h.ID, state, orDash(h.Version), orDash(h.Datapath), ago(h.Since, now)}
 		if i > 0 {
-			who, stop = make([]string, len(who)), ""
+			who = make([]string, len(who))
+			stop = ""
 		}
 		if isService && !s.Healthy {
 			name += " (unhealthy)"
@@ -124,7 +125,9 @@ func showHost(table io.Writer, h *inspect.Host, now time.Time) {
 
 // clusterRemarks returns sentences about problems, paths, and whether this host may be switched off.
 func clusterRemarks(v *inspect.Cluster) (lines []string) {
-	modes, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
+	modes := make(map[string]int)
+	silent := make(map[string]bool)
+	lacks := make(map[string][]netip.Addr)
 	for i := range v.Hosts {
 		lacks[v.Hosts[i].ID] = v.Hosts[i].Lacks
 		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", status.Unreachable, status.Dead}, v.Hosts[i].State)
@@ -219,7 +222,9 @@ func showExplanation(out io.Writer, x *inspect.Explanation, now time.Time) error
 	table := newTable(out)
 	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWAITING\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
 	for _, c := range x.Why.Candidates {
-		age, compared, waiting := fmt.Sprintf("%.1fs", c.Age), "-", "-"
+		age := fmt.Sprintf("%.1fs", c.Age)
+		compared := "-"
+		waiting := "-"
 		if c.Waiting != nil {
 			waiting = strconv.Itoa(*c.Waiting)
 		}

@@ -24,7 +24,11 @@ func (s *Settings) readAddr(top *section) {
 		}
 	}
 	var place string
-	top.scalar("addr", func(text string) error { place = text; addrs, err = s.parseAddrs(text); return err })
+	top.scalar("addr", func(text string) error {
+		place = text
+		addrs, err = s.parseAddrs(text)
+		return err
+	})
 	if len(addrs) == 0 || s.controlled {
 		return
 	}
@@ -34,8 +38,10 @@ func (s *Settings) readAddr(top *section) {
 	}
 	s.Addr = addrs[0]
 	isFirstOfGossip := s.Transport != nil && len(s.Peers) == 0
-	_, notAddr := netip.ParseAddr(strings.Split(place, "/")[0]) // an address or a network states its family
-	if notAddr == nil || isFirstOfGossip {
+	withoutLength, _, _ := strings.Cut(place, "/")
+	_, parseErr := netip.ParseAddr(withoutLength)
+	statesFamily := parseErr == nil // An address or a network does, but an interface does not.
+	if statesFamily || isFirstOfGossip {
 		return
 	}
 	if s.Addr, err = resolve.ChooseAddr(addrs, s.Peers); err != nil {
@@ -67,7 +73,8 @@ func (s *Settings) parseAddrs(text string) ([]netip.Addr, error) {
 	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
 		return []netip.Addr{a.Unmap()}, nil
 	}
-	if _, err := netip.ParsePrefix(text); err != nil && (strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == "") {
+	looksLikeAddr := strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == ""
+	if _, err := netip.ParsePrefix(text); err != nil && looksLikeAddr {
 		return nil, errors.New(give)
 	}
 	addrs, err := network.FindAddrs(text)

@@ -83,11 +83,20 @@ func (c *checkSettings) parse(text string) (err error) {
 
 // read reads a check's section. It returns false if that has only a schedule, for the default check.
 func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
-	f.scalar("http", func(text string) (err error) { c.path, err = parseRequestPath(text); return err })
+	f.scalar("http", func(text string) (err error) {
+		c.path, err = parseRequestPath(text)
+		return err
+	})
 	readList(f, "status", &c.statuses, parseStatus)
-	f.scalar("host", func(text string) (err error) { c.host, err = parseHostHeader(text); return err })
+	f.scalar("host", func(text string) (err error) {
+		c.host, err = parseHostHeader(text)
+		return err
+	})
 	f.boolean("tls", &c.tls)
-	f.scalar("ca", func(text string) (err error) { c.roots, err = readRoots(text); return err })
+	f.scalar("ca", func(text string) (err error) {
+		c.roots, err = readRoots(text)
+		return err
+	})
 	f.list("program", func(n *yaml.Node, path string) {
 		f.doc.scalar(n, path, func(text string) error {
 			c.program = append(c.program, text)
@@ -103,7 +112,8 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 	f.number("rise", &schedule.Rise, 1, 1000)
 	f.number("fall", &schedule.Fall, 1, 1000)
 	f.rejectUnknown()
-	isHTTP, isRun := f.get("http") != nil, f.get("program") != nil
+	isHTTP := f.get("http") != nil
+	isProgram := f.get("program") != nil
 	for _, rule := range []struct {
 		key    string
 		broken bool
@@ -119,7 +129,7 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 			f.doc.fail(n, f.pathOf(rule.key), "%s", rule.why)
 		}
 	}
-	return isHTTP || isRun || c.tls || c.port != 0
+	return isHTTP || isProgram || c.tls || c.port != 0
 }
 
 // minCheckTime is the shortest interval and timeout. Less would flood the server, or fail a healthy one.

@@ -30,7 +30,10 @@ func (s *Settings) readDNS(top *section) {
 	before := len(top.doc.errs)
 	f := top.doc.section("dns", n)
 	d := &DNS{Config: rrdns.Config{Table: new(loadinfo.Table)}}
-	f.scalar("name", func(text string) (err error) { d.Name, err = parseDomain(text); return err })
+	f.scalar("name", func(text string) (err error) {
+		d.Name, err = parseDomain(text)
+		return err
+	})
 	f.scalar("listen", func(text string) (err error) {
 		if d.listen, err = netip.ParseAddrPort(text); err != nil || d.listen.Port() == 0 {
 			return errors.New("give an address of this host and a port, such as 192.0.2.11:53")
@@ -42,7 +45,10 @@ func (s *Settings) readDNS(top *section) {
 	f.number("rate", &d.Rate, 1, 1<<30)
 	f.boolean("weighted", &d.Weighted)
 	readList(f, "name_servers", &d.NameServers, parseDomain)
-	f.scalar("hostmaster", func(text string) (err error) { d.Hostmaster, err = parseDomain(text); return err })
+	f.scalar("hostmaster", func(text string) (err error) {
+		d.Hostmaster, err = parseDomain(text)
+		return err
+	})
 	f.rejectUnknown()
 	if f.get("name") == nil && n.Kind == yaml.MappingNode {
 		f.doc.fail(n, f.pathOf("name"), "is missing: give the cluster's name, such as www.example.org")

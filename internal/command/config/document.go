@@ -27,11 +27,13 @@ type document struct {
 
 // parse returns the top-level mapping, or nil if the file is not a single YAML document.
 func (d *document) parse(text []byte) *section {
-	d.lines, d.origins = make(map[string]int), make(map[string]string)
+	d.lines = make(map[string]int)
+	d.origins = make(map[string]string)
 	var root, more yaml.Node
 	documents := yaml.NewDecoder(bytes.NewReader(text))
 	if err := documents.Decode(&root); err != nil && err != io.EOF {
-		d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: fix the YAML there", d.file, findBrokenLine(text, err), yamlPrefix.ReplaceAllString(err.Error(), "")))
+		problem := yamlPrefix.ReplaceAllString(err.Error(), "")
+		d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: fix the YAML there", d.file, findBrokenLine(text, err), problem))
 		return nil
 	}
 	if documents.Decode(&more) != io.EOF {
@@ -95,7 +97,8 @@ func (d *document) section(path string, n *yaml.Node) *section {
 		return s
 	}
 	for i := 0; i+1 < len(n.Content); i += 2 {
-		key, value := n.Content[i], followAlias(n.Content[i+1])
+		key := n.Content[i]
+		value := followAlias(n.Content[i+1])
 		if s.fields[key.Value] != nil {
 			d.fail(key, s.pathOf(key.Value), "appears twice: remove one")
 		}
@@ -139,7 +142,8 @@ func (s *section) omit(keys []string) {
 
 // refuse reports a field that must not be there, with advice. Errors do not list it among the valid ones.
 func (s *section) refuse(key, advice string) {
-	s.known, s.omitted = append(s.known, key), slices.Concat(s.omitted, []string{key})
+	s.known = append(s.known, key)
+	s.omitted = slices.Concat(s.omitted, []string{key})
 	if n := s.fields[key]; n != nil {
 		s.doc.fail(n, s.pathOf(key), "%s", advice)
 	}
@@ -204,7 +208,10 @@ func (s *section) list(key string, item func(n *yaml.Node, path string)) {
 }
 
 func (s *section) text(key string, to *string) {
-	s.scalar(key, func(text string) error { *to = text; return nil })
+	s.scalar(key, func(text string) error {
+		*to = text
+		return nil
+	})
 }
 
 // number reads an integer from lo to hi.

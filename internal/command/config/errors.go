@@ -14,8 +14,11 @@ import (
 // Locate adds the place in the file to an error of another package. If a field is at fault, it gets the
 // name that it has in the file.
 func (s *Settings) Locate(err error) error {
-	if wrong, ok := errors.AsType[node.FieldError](err); ok && s.controlled && s.doc.place(keyOf(wrong.Field())) == s.doc.file {
-		return err // the field is the controller's
+	if wrong, ok := errors.AsType[node.FieldError](err); ok && s.controlled {
+		hasLine := s.doc.place(keyOf(wrong.Field())) != s.doc.file
+		if !hasLine {
+			return err // The controller has supplied the field.
+		}
 	}
 	return s.doc.locate("", err)
 }
@@ -28,16 +31,19 @@ func (d *document) locate(prefix string, err error) error {
 	}
 	key := prefix + keyOf(wrong.Field())
 	key = cmp.Or(d.origins[key], key)
-	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, setting.StripPackageNames(wrong.Unwrap().Error())), err}
+	problem := setting.StripPackageNames(wrong.Unwrap().Error())
+	return &locatedError{text: fmt.Sprintf("%s: %s %s", d.place(key), key, problem), err: err}
 }
 
 // place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
 // that would contain it.
 func (d *document) place(key string) string {
-	for ; key != ""; key = key[:max(0, strings.LastIndexAny(key, ".["))] {
+	for key != "" {
 		if line := d.lines[key]; line > 0 {
 			return fmt.Sprintf("%s:%d", d.file, line)
 		}
+		parentEnd := max(0, strings.LastIndexAny(key, ".["))
+		key = key[:parentEnd]
 	}
 	return d.file
 }
@@ -71,7 +77,8 @@ func keyOf(field string) string {
 func snakeCase(field string) string {
 	var key strings.Builder
 	for i, r := range field {
-		if i > 0 && i+1 < len(field) && unicode.IsUpper(r) && unicode.IsLower(rune(field[i+1])) {
+		precedesLower := i+1 < len(field) && unicode.IsLower(rune(field[i+1]))
+		if i > 0 && unicode.IsUpper(r) && precedesLower {
 			key.WriteByte('_')
 		}
 		key.WriteRune(unicode.ToLower(r))

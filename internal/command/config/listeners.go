@@ -18,7 +18,8 @@ const (
 
 // readListeners reads the addresses of the HTTP server and of the socket.
 func (s *Settings) readListeners(top *section) {
-	s.HTTP, s.Socket = netip.MustParseAddrPort(DefaultHTTP), DefaultSocket
+	s.HTTP = netip.MustParseAddrPort(DefaultHTTP)
+	s.Socket = DefaultSocket
 	top.scalar("http", func(text string) (err error) {
 		if text == "" {
 			s.HTTP = netip.AddrPort{}

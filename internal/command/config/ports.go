@@ -50,7 +50,8 @@ func (s *Settings) checkDNSPort(at netip.AddrPort) {
 		s.failField("dns.listen", "port %d is a port of service %q: %s", at.Port(), name, choose)
 	}
 	own := at.Addr().IsUnspecified() || at.Addr().Unmap() == s.Addr
-	if at.Port() == s.reportPort() && (own || s.Transport == nil) {
+	getsReports := own || s.Transport == nil
+	if at.Port() == s.reportPort() && getsReports {
 		s.failField("dns.listen", "%v has the port of report_port: %s", at, choose)
 	}
 	if at.Port() == s.tunnelPort() && own {
@@ -67,9 +68,9 @@ func (s *Settings) failField(field, format string, args ...any) {
 func (s *Settings) serviceAt(port uint16, proto dpr.Proto) (string, bool) {
 	for i := range s.Services {
 		service := &s.Services[i]
-		is := cmp.Or(service.Proto, dpr.TCP)
-		has := func(r node.PortRange) bool { return r.First <= port && port <= r.Last }
-		if slices.ContainsFunc(service.Ports(), has) && (proto == 0 || is == proto) {
+		hasProto := proto == 0 || proto == cmp.Or(service.Proto, dpr.TCP)
+		hasPort := func(r node.PortRange) bool { return r.First <= port && port <= r.Last }
+		if hasProto && slices.ContainsFunc(service.Ports(), hasPort) {
 			return service.Name, true
 		}
 	}

@@ -96,7 +96,8 @@ type program struct {
 func (p *program) run(ctx context.Context) error {
 	var output tailBuffer
 	cmd := exec.CommandContext(ctx, p.path, p.args...)
-	cmd.Stdout, cmd.Stderr = &output, &output
+	cmd.Stdout = &output
+	cmd.Stderr = &output
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = time.Second // for background processes that keep its output open
@@ -118,7 +119,10 @@ func (p *program) run(ctx context.Context) error {
 }
 
 // The last lines of a program's output say why it failed.
-const maxOutput, outputLines = 1024, 3
+const (
+	maxOutput   = 1024 // bytes
+	outputLines = 3
+)
 
 // A tailBuffer keeps the end of what is written to it.
 type tailBuffer []byte

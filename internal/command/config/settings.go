@@ -67,7 +67,8 @@ func ReadPorts(file string) (services []node.Service, _ error) {
 	if top := d.parse(text); top != nil {
 		top.list("services", func(n *yaml.Node, path string) {
 			var service node.Service
-			if readPorts(d.section(path, n), &service); service.Port != 0 {
+			readPorts(d.section(path, n), &service)
+			if service.Port != 0 {
 				services = append(services, service)
 			}
 		})
@@ -103,7 +104,7 @@ func (s *Settings) load() error {
 	if err := s.parse(text); err != nil {
 		return invalid(err)
 	}
-	if text := describeWriters(s.doc.file); text != "" { // they could add a check
+	if text := describeWriters(s.doc.file); text != "" { // Whoever can write the file can make a health check run any program.
 		s.doc.warns = append(s.doc.warns, s.doc.file+": "+text)
 	}
 	return nil
@@ -116,7 +117,12 @@ func (s *Settings) File() string { return s.doc.file }
 func (s *Settings) Warnings() []string { return s.doc.warns }
 
 func newSettings(file string) *Settings {
-	return &Settings{Config: node.Config{RequireRouter: true}, Policies: make(map[string]string), Capacity: make(map[string]int), doc: &document{file: file}}
+	return &Settings{
+		Config:   node.Config{RequireRouter: true},
+		Policies: make(map[string]string),
+		Capacity: make(map[string]int),
+		doc:      &document{file: file},
+	}
 }
 
 func (s *Settings) parse(text []byte) error {
@@ -182,7 +188,10 @@ func (s *Settings) read(top *section) {
 	s.readTakeover(top)
 	top.duration("period", &s.Period)
 	top.text("datapath", (*string)(&s.Datapath))
-	top.scalar("path", func(text string) (err error) { s.ForwardingMode, err = parsePath(text); return err })
+	top.scalar("path", func(text string) (err error) {
+		s.ForwardingMode, err = parsePath(text)
+		return err
+	})
 	s.Pin = bpf.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
@@ -246,7 +255,8 @@ func parseBackup(text string) (string, error) {
 // readPorts reads the protocol, and a port or a range, or a list of these.
 func readPorts(f *section, service *node.Service) {
 	f.scalar("protocol", func(text string) error {
-		service.Proto, service.QUIC = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP, "quic": dpr.UDP}[text], text == "quic"
+		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP, "quic": dpr.UDP}[text]
+		service.QUIC = text == "quic"
 		if service.Proto == 0 {
 			return errors.New("give tcp, udp or quic")
 		}
@@ -287,15 +297,15 @@ func readWeight(f *section) *int {
 
 func parsePorts(text string) (first, last uint16, err error) {
 	from, to, isRange := strings.Cut(text, "-")
-	a, errA := strconv.ParseUint(strings.TrimSpace(from), 10, 16)
-	b, errB := a, error(nil)
-	if isRange {
-		b, errB = strconv.ParseUint(strings.TrimSpace(to), 10, 16)
+	if !isRange {
+		to = from
 	}
-	if errA != nil || errB != nil || a == 0 || b < a {
+	low, lowErr := strconv.ParseUint(strings.TrimSpace(from), 10, 16)
+	high, highErr := strconv.ParseUint(strings.TrimSpace(to), 10, 16)
+	if lowErr != nil || highErr != nil || low == 0 || high < low {
 		return 0, 0, errors.New("give a port from 1 to 65535, or a range such as 8000-8010")
 	}
-	return uint16(a), uint16(b), nil
+	return uint16(low), uint16(high), nil
 }
 
 func parsePrefix(text string) (netip.Prefix, error) {

@@ -68,7 +68,7 @@ func newForecaster(s *config.Settings, log *slog.Logger) *forecaster {
 	return &forecaster{folder: s.State, log: log, capacity: s.Capacity, services: make(map[string]*serviceForecast)}
 }
 
-// setCapacities sets the capacities.
+// setCapacities sets how many connections this host can serve, by service.
 func (o *forecaster) setCapacities(capacity map[string]int) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -79,7 +79,8 @@ func (o *forecaster) setCapacities(capacity map[string]int) {
 func (o *forecaster) run(ctx context.Context, status func() status.Status) {
 	tick := time.NewTicker(forecastSample)
 	defer tick.Stop()
-	for updated := (time.Time{}); ; {
+	var updated time.Time
+	for {
 		now := time.Now()
 		services := status().Services
 		for name, service := range services {
@@ -102,7 +103,10 @@ func (o *forecaster) run(ctx context.Context, status func() status.Status) {
 func (o *forecaster) pruneServices(services map[string]status.ServiceState) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	maps.DeleteFunc(o.services, func(name string, _ *serviceForecast) bool { _, there := services[name]; return !there })
+	maps.DeleteFunc(o.services, func(name string, _ *serviceForecast) bool {
+		_, there := services[name]
+		return !there
+	})
 }
 
 // addSample adds a sample of a service's connections.
@@ -120,9 +124,12 @@ func (o *forecaster) addSample(service string, now time.Time, conns int) {
 		if p.count > 0 {
 			o.record(p, float64(p.sum)/float64(p.count))
 		}
-		p.step, p.sum, p.count = step, 0, 0
+		p.step = step
+		p.sum = 0
+		p.count = 0
 	}
-	p.sum, p.count = p.sum+conns, p.count+1
+	p.sum += conns
+	p.count++
 }
 
 // record adds the mean of a step to the history, in memory and on disk.
@@ -150,7 +157,9 @@ func (o *forecaster) dropFileOnError(p *serviceForecast, err error) {
 
 // loadHistory reads a service's history from its file, and removes old entries.
 func (o *forecaster) loadHistory(service string, now time.Time) *serviceForecast {
-	series, err := forecast.NewSeries(now.Add(-forecastHistory).Truncate(time.Hour), time.Hour, int(forecastHistory/time.Hour)+1)
+	const hours = int(forecastHistory/time.Hour) + 1
+	start := now.Add(-forecastHistory).Truncate(time.Hour)
+	series, err := forecast.NewSeries(start, time.Hour, hours)
 	if err != nil {
 		panic(err) // the constants above are valid
 	}
@@ -171,7 +180,11 @@ func (o *forecaster) loadHistory(service string, now time.Time) *serviceForecast
 	for lines := bufio.NewScanner(strings.NewReader(string(old))); lines.Scan(); {
 		var at int64
 		var mean float64
-		if n, _ := fmt.Sscanf(lines.Text(), "%d %g", &at, &mean); n == 2 && at <= now.Unix() && series.Add(time.Unix(at, 0), mean) == nil {
+		_, scanErr := fmt.Sscanf(lines.Text(), "%d %g", &at, &mean)
+		if scanErr != nil || at > now.Unix() {
+			continue
+		}
+		if series.Add(time.Unix(at, 0), mean) == nil {
 			fmt.Fprintln(&recent, lines.Text())
 		}
 	}
@@ -189,7 +202,8 @@ func (o *forecaster) updateForecasts(ctx context.Context, now time.Time) {
 	for name, p := range o.services { // only this goroutine changes the map
 		if now.Sub(p.trained) >= 24*time.Hour {
 			if m, err := forecast.Learn(ctx, p.series); err == nil { // otherwise there is too little data
-				p.model, p.trained = m, now
+				p.model = m
+				p.trained = now
 			}
 		}
 		if p.model == nil {
@@ -205,8 +219,11 @@ func (o *forecaster) updateForecasts(ctx context.Context, now time.Time) {
 func (o *forecaster) storeForecast(name string, p *serviceForecast, f *forecast.Forecast, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	before, capacity := p.full, o.capacity[name]
-	p.expected, p.full, p.hours = f, time.Time{}, nil // a new slice, since others may still read the old one
+	before := p.full
+	capacity := o.capacity[name]
+	p.expected = f
+	p.full = time.Time{}
+	p.hours = nil // a new slice, since others may still read the old one
 	for i := range forecastHours {
 		start := now.Truncate(time.Hour).Add(time.Duration(i) * time.Hour)
 		e := f.At(start)
@@ -227,13 +244,17 @@ func (o *forecaster) view(service string) inspect.Forecast {
 	defer o.mu.Unlock()
 	v := inspect.Forecast{Capacity: o.capacity[service]}
 	if p := o.services[service]; p != nil && p.expected != nil {
-		v.Full, v.Hours = p.full.UTC(), p.hours
+		v.Full = p.full.UTC()
+		v.Hours = p.hours
 	}
 	return v
 }
 
 // Describe implements [prometheus.Collector].
-func (o *forecaster) Describe(to chan<- *prometheus.Desc) { to <- descExpected; to <- descFull }
+func (o *forecaster) Describe(to chan<- *prometheus.Desc) {
+	to <- descExpected
+	to <- descFull
+}
 
 // Collect implements [prometheus.Collector].
 func (o *forecaster) Collect(to chan<- prometheus.Metric) { o.collect(metrics.Sink(to), time.Now()) }

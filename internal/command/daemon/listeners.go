@@ -93,7 +93,8 @@ func (d *listeners) openHTTP(at netip.AddrPort) error {
 	if err != nil {
 		return setting.Errorf("HTTP", "%v: %w, or choose another address or port", at, err)
 	}
-	d.http, d.closers = ln, append(d.closers, ln)
+	d.http = ln
+	d.closers = append(d.closers, ln)
 	return nil
 }
 
@@ -108,7 +109,7 @@ func (d *listeners) close() {
 func removeStaleSocket(path string) error {
 	info, err := os.Lstat(path)
 	if err != nil {
-		return nil // if that is not because there is nothing, listening fails, too
+		return nil // Usually nothing is there. Any other error recurs when the router listens.
 	}
 	if info.Mode().Type() != fs.ModeSocket {
 		return errors.New("there is a file or folder with that name: choose another path")
@@ -173,7 +174,7 @@ type socketListener struct {
 
 func (l *socketListener) Close() error {
 	err := l.Listener.Close()
-	if err == nil { // at a second call they may be the next router's
+	if err == nil { // A second Close must not remove the folders of the next router.
 		l.removeFolders()
 	}
 	return err
@@ -194,12 +195,14 @@ func (d *listeners) openGossip(at netip.AddrPort) error {
 	if err != nil {
 		return portError(err, at)
 	}
-	d.gossipUDP, d.closers = conn, append(d.closers, conn)
+	d.gossipUDP = conn
+	d.closers = append(d.closers, conn)
 	ln, err := net.Listen("tcp", at.String())
 	if err != nil {
 		return portError(err, at)
 	}
-	d.gossipTCP, d.closers = ln, append(d.closers, ln)
+	d.gossipTCP = ln
+	d.closers = append(d.closers, ln)
 	return nil
 }
 
@@ -207,7 +210,13 @@ func (d *listeners) openGossip(at netip.AddrPort) error {
 // that "carom check" tests them.
 func (d *listeners) newGossip(host reports.TransportConfig) (reports.Transport, error) {
 	g, err := gossip.New(gossip.Config{
-		Table: host.Table, Conn: d.gossipUDP, Listener: d.gossipTCP, Seeds: host.Peers, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
+		Table:    host.Table,
+		Conn:     d.gossipUDP,
+		Listener: d.gossipTCP,
+		Seeds:    host.Peers,
+		Keys:     host.Keys,
+		Period:   host.Period,
+		Logger:   host.Logger,
 	})
 	if err != nil {
 		return nil, err

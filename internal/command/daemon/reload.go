@@ -82,10 +82,12 @@ type reloadMetrics struct {
 func newReloadMetrics() *reloadMetrics {
 	m := &reloadMetrics{
 		prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "carom_config_reloads_total", Help: "How often the configuration was read, including the first time.",
+			Name: "carom_config_reloads_total",
+			Help: "How often the configuration was read, including the first time.",
 		}, []string{"result"}),
 		prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "carom_config_last_success_timestamp_seconds", Help: "Time when a configuration was last applied.",
+			Name: "carom_config_last_success_timestamp_seconds",
+			Help: "Time when a configuration was last applied.",
 		}),
 	}
 	m.results.WithLabelValues("failure") // so that it is there before the first

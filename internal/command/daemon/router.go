@@ -71,7 +71,9 @@ func newRouter(file string, open opener, log *slog.Logger) (*router, error) {
 // openRouter is newRouter for settings that have been read. It adds its own extras to the caller's.
 func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slog.Logger) (_ *router, err error) {
 	r := &router{initial: s, reloads: newReloadMetrics()}
-	s.Logger, s.Resources, s.NoSocket = log, newResources(), true
+	s.Logger = log
+	s.Resources = newResources()
+	s.NoSocket = true
 	r.policies = r.keepPolicies(s)
 	s.TemplateFile = s.Socket + ".templates" // like a drain, they outlive the router but no reboot
 	s.BeforeAttach = func() error { return r.listeners.open(s, nil) }
@@ -88,12 +90,13 @@ func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slo
 	logWarnings(s, r.log)
 	r.resumeDrain()
 	if r.dns, err = r.listeners.newNameServer(s, r.node.Table()); err != nil {
-		return nil, err // it was validated
+		return nil, err // This cannot happen, since the settings were validated.
 	}
 	r.reloads.count(nil)
 	r.forecaster = newForecaster(s, r.log)
 	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
-	extras.Forecast, extras.PageURL = r.forecaster.view, r.pageURL
+	extras.Forecast = r.forecaster.view
+	extras.PageURL = r.pageURL
 	extras.SaveDrain = func(d status.Drain) error { return SaveDrain(s.Socket, d) }
 	if r.dns != nil {
 		extras.DNSName = s.DNS.Name
