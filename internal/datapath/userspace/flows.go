@@ -127,10 +127,12 @@ func (d *Flows) adoptAnswered() {
 	now := time.Now()
 	usage := d.Engine.Control().Usage()
 	udpRoom := usage[flowcount.UDPFlows].Limit - usage[flowcount.UDPFlows].Used
-	// Flows that could be evicted take room, too: inherited connections are among them until they are confirmed.
+	// Usage leaves out all flows that could be evicted. But inherited connections are among them until they are confirmed.
 	free := usage[flowcount.Flows].Limit - d.journal.countPending()
 	for known := range d.Engine.Control().DescribeFlows(now) {
-		free--
+		if known.State != flowstate.Closed && known.State != flowstate.Embryonic {
+			free--
+		}
 		if known.Proto == dpr.UDP {
 			answeredAs := cmp.Or(known.Inner, known.FlowKey)
 			delete(sessions, answeredAs)
@@ -138,7 +140,8 @@ func (d *Flows) adoptAnswered() {
 		}
 	}
 
-	// The kernel may list more flows than fit. Sessions may take all of UDP's share, and short flows only free room.
+	// The kernel may list more flows than fit. Sessions may evict others to get UDP's share, as new flows do.
+	// Short flows take only free room.
 	flows := d.recordsOf(sessions)
 	room := max(min(udpRoom, max(len(flows), free)), 0)
 	flows = append(flows, d.recordsOf(shortFlows)...)
