@@ -58,12 +58,10 @@ func (t lossTable) listBadLinks() (hosts []string) {
 		return nil
 	}
 	// Two such hosts with a sound path between them share a site, whose link to the others is the bad one.
-	for i, a := range hosts {
-		if slices.ContainsFunc(hosts[:i], func(b string) bool { return t[a][b] == 0 }) {
-			return nil
-		}
+	hasSoundNeighbour := func(a string) bool {
+		return slices.ContainsFunc(hosts, func(b string) bool { return a != b && t[a][b] == 0 })
 	}
-	return hosts
+	return slices.DeleteFunc(slices.Clone(hosts), hasSoundNeighbour)
 }
 
 // JudgeLoss returns one finding for each host with a bad link, and one for each lossy path that no such host explains.
