@@ -58,7 +58,9 @@ func (c *peerCaller) fetchHoldings(ctx context.Context, host rpc.Target) (ok boo
 func (c *peerCaller) confirm(ctx context.Context, host rpc.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
 	pinned, err := c.verify(ctx, host, incarnation)
 	denied = errors.Is(err, errOtherIncarnation)
-	if err != nil && ctx.Err() == nil && (denied || keepsFailing) {
+	hasFailed := err != nil && ctx.Err() == nil
+	isLasting := denied || keepsFailing
+	if hasFailed && isLasting {
 		c.logUnverified(host, err)
 	}
 	return err == nil, denied, pinned
@@ -95,7 +97,8 @@ func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation ui
 
 // logUnverified warns of a report that was not confirmed, at most once a minute.
 func (c *peerCaller) logUnverified(host rpc.Target, why error) {
-	now, last := time.Now(), c.warned.Load()
+	now := time.Now()
+	last := c.warned.Load()
 	isRecent := last != nil && now.Sub(*last) < time.Minute
 	if isRecent || !c.warned.CompareAndSwap(last, &now) {
 		return

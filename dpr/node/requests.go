@@ -25,7 +25,8 @@ func (n *router) travelTime(peer string) time.Duration {
 func (l *loop) startRequests() {
 	out := l.view.Load().cluster
 	var held flowsync.Keys
-	if slices.ContainsFunc(l.pendingRequests, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
+	asksForFlows := func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }
+	if slices.ContainsFunc(l.pendingRequests, asksForFlows) {
 		held = l.flows.Held(out.Hold)
 	}
 	for _, r := range l.pendingRequests {
@@ -37,7 +38,10 @@ func (l *loop) startRequests() {
 		if r.Kind == cluster.QueryFlows {
 			flows = l.flows.TakeQueries(r.Peer)
 		}
-		l.calls.Go(l.ctx, func() { _ = l.inbox.post(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
+		l.calls.Go(l.ctx, func() {
+			result := l.performRequest(l.ctx, r, &host, flows, held)
+			_ = l.inbox.post(l.ctx, result) // It fails only when the loop has ended.
+		})
 	}
 	l.pendingRequests = nil
 }
@@ -78,7 +82,9 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout+n.travelTime(host.ID))
 	defer cancel()
-	if n.channel.Call(ctx, targetOf(host), pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
+	records := n.view.Load().cluster.SyncRecords(time.Now())
+	request := syncRequest{frontends, held, records}
+	if n.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
 		return syncResponse{}, false
 	}
 	if len(frontends) == 0 {
