@@ -36,7 +36,7 @@ package node
 
 // Where to start reading:
 //
-//   - A Node (handle.go) owns the listeners, and supervise.go starts one router after the other for it.
+//   - A Node (handle.go) owns the listeners, and succession.go starts one router after the other for it.
 //   - One loop (loop.go) feeds reports and events to the state machine of package cluster, which decides about
 //     peers and takeovers. wiring.go makes engine, datapath and tunnel match its output, and requests.go
 //     does the I/O that it requests.

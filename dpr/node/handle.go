@@ -121,7 +121,7 @@ func start(m machine, cfg Config) (*Node, error) {
 	n.listening, n.stopListening = context.WithCancel(context.Background())
 	n.hadPacketConn, n.notePacketConn = context.WithCancel(context.Background())
 	n.startInspector()
-	go n.supervise(r, err)
+	go n.runRouters(r, err)
 	return n, nil
 }
 

@@ -19,9 +19,9 @@ const (
 	maxPause = 30 * time.Second
 )
 
-// supervise gives the host a router whenever it can have one, until the node leaves. r and err are the result of
+// runRouters gives the host a router whenever it can have one, until the node leaves. r and err are the result of
 // the first attempt to open one.
-func (n *Node) supervise(r *router, err error) {
+func (n *Node) runRouters(r *router, err error) {
 	defer n.finish()
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		if r != nil {
