@@ -37,7 +37,9 @@ func (in *Inspector) WebHandler(page, metrics http.Handler, names []string) http
 	mux := in.apiHandler()
 	mux.Handle("GET /", page)
 	mux.Handle("GET /metrics", metrics)
-	return http.NewCrossOriginProtection().Handler(checkHostHeader(append([]string{"localhost", in.id}, names...), in.checkSecret(mux)))
+	ownNames := append([]string{"localhost", in.id}, names...)
+	checked := checkHostHeader(ownNames, in.checkSecret(mux))
+	return http.NewCrossOriginProtection().Handler(checked)
 }
 
 // Secret returns what gives a request to WebHandler full access.
@@ -49,11 +51,13 @@ func (in *Inspector) Secret() string { return in.secret }
 func checkHostHeader(own []string, h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		host := (&url.URL{Host: req.Host}).Hostname()
-		_, notAddr := netip.ParseAddr(host)
+		_, err := netip.ParseAddr(host)
+		isName := err != nil
 		isOwn := slices.ContainsFunc(own, func(name string) bool {
 			return strings.EqualFold(strings.TrimSuffix(name, "."), strings.TrimSuffix(host, "."))
 		})
-		if notAddr != nil && !isOwn && req.URL.Path != "/metrics" && req.URL.Path != "/healthz" {
+		isMonitoring := req.URL.Path == "/metrics" || req.URL.Path == "/healthz"
+		if isName && !isOwn && !isMonitoring {
 			writeError(w, http.StatusMisdirectedRequest, fmt.Errorf("%q is not known as a name of this host: use its address, or add the name to http_names (in a program: to the arguments of admin.Handler)", host))
 			return
 		}
@@ -66,7 +70,7 @@ func (in *Inspector) checkSecret(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		given := req.Header.Get("Authorization")
 		if !strings.HasPrefix(given, "Bearer") || !strings.HasPrefix(req.URL.Path, "/api/") {
-			given = "" // it is meant for whatever a program has put in front of this handler
+			given = "" // the header is meant for whatever a program has put in front of this handler
 		}
 		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+in.secret)) != 1 {
 			writeError(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
@@ -80,7 +84,11 @@ func (in *Inspector) checkSecret(h http.Handler) http.Handler {
 }
 
 func (in *Inspector) apiHandler() *http.ServeMux {
-	const needsSecret, needsRouter = 1, 2
+	const (
+		needsNothing = 0
+		needsSecret  = 1 << 0
+		needsRouter  = 1 << 1
+	)
 	mux := http.NewServeMux()
 	handle := func(pattern string, needs int, serve func(*run, http.ResponseWriter, *http.Request)) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
@@ -90,7 +98,8 @@ func (in *Inspector) apiHandler() *http.ServeMux {
 			case needs&needsRouter != 0 && r.alone != nil:
 				writeError(w, http.StatusServiceUnavailable, fmt.Errorf("%s: %w", r.id, r.alone))
 			default:
-				if !in.survive(req.Context(), func(ctx context.Context) { serve(r, w, req.WithContext(ctx)) }) {
+				hasReturned := in.survive(req.Context(), func(ctx context.Context) { serve(r, w, req.WithContext(ctx)) })
+				if !hasReturned {
 					writeError(w, http.StatusInternalServerError, errPanic)
 				}
 			}
@@ -98,7 +107,7 @@ func (in *Inspector) apiHandler() *http.ServeMux {
 	}
 	mux.HandleFunc("GET /healthz", in.serveHealth)
 	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"id": in.id}) })
-	handle("GET /api/events", 0, (*run).serveEvents)
+	handle("GET /api/events", needsNothing, (*run).serveEvents)
 	handle("GET /api/doctor", needsSecret, (*run).serveDoctor)
 	handle("GET /api/cluster", needsRouter, func(r *run, w http.ResponseWriter, req *http.Request) {
 		writeJSON(w, r.viewCluster(req.Context(), !isAnonymous(req.Context())))
@@ -123,7 +132,7 @@ func (r *run) serveHost(w http.ResponseWriter, req *http.Request) {
 	r.serveHostView(w, req, func(id string) (Host, error) { return hostRPC.call(req.Context(), r, id, struct{}{}) })
 }
 
-// serveDrain drains a host, or ends that.
+// serveDrain drains a host, or ends its drain.
 func (r *run) serveDrain(w http.ResponseWriter, req *http.Request) {
 	var drain drainRequest
 	if strings.HasSuffix(req.URL.Path, "/drain") {
@@ -154,7 +163,7 @@ func (r *run) serveHostView(w http.ResponseWriter, req *http.Request, call func(
 	writeJSON(w, view)
 }
 
-// checkHostID returns an error if there is no such host. It lists the existing ones.
+// checkHostID returns an error if there is no such host. The error lists the hosts that exist.
 func (r *run) checkHostID(id string) error {
 	var names []string
 	for _, m := range r.node.Status().Members {
@@ -299,9 +308,12 @@ func (r *run) serveEvents(w http.ResponseWriter, req *http.Request) {
 	}
 }
 
-var eventsRPC = procedure[time.Time, []events.Event]{path: "/events", respond: func(r *run, _ context.Context, since time.Time) ([]events.Event, error) {
+var eventsRPC = procedure[time.Time, []events.Event]{path: "/events", respond: (*run).ownEvents}
+
+// ownEvents returns this host's events after a time.
+func (r *run) ownEvents(_ context.Context, since time.Time) ([]events.Event, error) {
 	return r.Events.Since(since), nil
-}}
+}
 
 // listEvents returns the events of the whole cluster, newest last.
 func (r *run) listEvents(ctx context.Context, since time.Time) (all []events.Event, err error) {
@@ -309,7 +321,7 @@ func (r *run) listEvents(ctx context.Context, since time.Time) (all []events.Eve
 		err = errors.Join(err, result.err)
 		for _, e := range result.response {
 			e.Host = host
-			if e.Time.After(since) { // a shared call returns all
+			if e.Time.After(since) { // a shared call ignores since, and returns all events
 				all = append(all, e)
 			}
 		}

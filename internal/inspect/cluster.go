@@ -19,7 +19,7 @@ import (
 // A Cluster is what one host knows about the cluster.
 type Cluster struct {
 	Time time.Time `json:"time"`
-	Host string    `json:"host"` // the one that responds
+	Host string    `json:"host"` // the host whose view this is
 	// Changeable says whether the client may change the hosts. If not, WhyNot has the reason.
 	Changeable bool      `json:"changeable"`
 	WhyNot     string    `json:"why_not,omitempty"`
@@ -45,7 +45,7 @@ type Host struct {
 	Stop
 	// Takeovers are the addresses that it has taken over from unreachable hosts, by owner.
 	Takeovers map[string]Takeover `json:"holds,omitempty"`
-	// Lacks are the addresses of its configuration that it does not have now, as beside VRRP.
+	// Lacks are the addresses of its configuration that it does not have now, for example because VRRP has moved them.
 	Lacks []netip.Addr `json:"lacks,omitempty"`
 }
 
@@ -76,9 +76,10 @@ type Path struct {
 	OK       bool           `json:"ok"`
 	Why      string         `json:"why"`
 	MTU      int            `json:"mtu_bytes"`
-	// RoundTrip is the time to the peer and back, or 0 if it is unknown. Far says that redirects have a price for that.
+	// RoundTrip is the time to the peer and back, or 0 if it is unknown.
 	RoundTrip float64 `json:"round_trip_seconds"`
-	Far       bool    `json:"far"`
+	// Far says that the peer is so distant that redirects to it have a price.
+	Far bool `json:"far"`
 }
 
 // A Takeover lists addresses that a host announces in place of their owner.
@@ -145,7 +146,7 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 	}
 	for _, t := range s.Takeovers {
 		if t.By == s.ID {
-			view.Takeovers[t.Host] = Takeover{t.Addrs, t.Since, t.Why}
+			view.Takeovers[t.Host] = Takeover{Addrs: t.Addrs, Since: t.Since, Why: t.Why}
 		}
 	}
 	return view, nil
@@ -236,7 +237,7 @@ func viewFromReport(m *reports.Member, s *status.Status) Host {
 }
 
 // viewAddresses returns which host announces each address that clients dial: its owner, or the host that
-// has taken it over.
+// has taken it over. hosts[i] is the view of members[i].
 func viewAddresses(members []reports.Member, hosts []Host) []Address {
 	list := []Address{}
 	for i := range members {
@@ -245,7 +246,7 @@ func viewAddresses(members []reports.Member, hosts []Host) []Address {
 			at := Address{Addr: a, Owner: m.ID, By: m.ID, Since: hosts[i].Since}
 			if slices.Contains(hosts[i].Lacks, a) {
 				if isOnAnyHost(a, members, hosts) {
-					continue
+					continue // the address is listed with the host that has it
 				}
 				at.By = ""
 				at.Since = time.Time{}
@@ -275,7 +276,9 @@ func viewAddresses(members []reports.Member, hosts []Host) []Address {
 // isOnAnyHost reports whether a host that responds has a frontend's address on an interface.
 func isOnAnyHost(a netip.Addr, members []reports.Member, hosts []Host) bool {
 	for i := range members {
-		if hosts[i].Error == "" && slices.Contains(members[i].Frontends, a) && !slices.Contains(hosts[i].Lacks, a) {
+		responds := hosts[i].Error == ""
+		hasAddr := slices.Contains(members[i].Frontends, a) && !slices.Contains(hosts[i].Lacks, a)
+		if responds && hasAddr {
 			return true
 		}
 	}
@@ -301,6 +304,7 @@ func viewStop(s *status.Status) Stop {
 	whyNeeded := whyClientsNeed(s)
 	// A host that has stopped redirecting has left DNS, probably for good, and nobody takes over from a retired host.
 	isLeaving := s.Drain.NoRedirects
+	shouldRedirectAll := s.Drain.NoNewFlows && !isLeaving
 
 	view := Stop{WouldBreak: served}
 	if whyNeeded != "" || isLeaving || s.ResetsAtStop {
@@ -313,9 +317,9 @@ func viewStop(s *status.Status) Stop {
 		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), forwarded)
 	case served > 0:
 		view.Remaining = "it serves " + FormatConns(served)
-	case s.Drain.NoNewFlows && !isLeaving && hasDryRun(s):
+	case shouldRedirectAll && hasDryRun(s):
 		view.Remaining = "it still gets the clients that dial it, since its policy is stay"
-	case s.Drain.NoNewFlows && !isLeaving && s.NoUsablePeer && len(s.Services) > 0:
+	case shouldRedirectAll && s.NoUsablePeer && len(s.Services) > 0:
 		view.Remaining = "it still gets the clients that dial it, since no peer can serve them"
 	}
 
@@ -344,7 +348,7 @@ func hasDryRun(s *status.Status) bool {
 	return false
 }
 
-// whyClientsNeed says why the clients that this host redirects would not get on without it, or returns "".
+// whyClientsNeed says why the clients that this host redirects would lose their connections without it, or returns "".
 func whyClientsNeed(s *status.Status) string {
 	if why := s.NoStandby.Why; why != "" {
 		return fmt.Sprintf("no peer can take over its address (%s)", why)

@@ -17,8 +17,10 @@ import (
 // doctorTimeout limits how long the hosts examine themselves and each other.
 const doctorTimeout = 9 * time.Second
 
-// doctorRPC makes a host examine itself and its paths to these others.
-var doctorRPC = procedure[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: func(r *run, ctx context.Context, hosts []string) ([]doctor.Finding, error) {
+var doctorRPC = procedure[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: (*run).examineSelf}
+
+// examineSelf examines this host, and its paths to the given hosts.
+func (r *run) examineSelf(ctx context.Context, hosts []string) ([]doctor.Finding, error) {
 	list := r.describeHost().Examine(ctx, hosts)
 	if problems := r.extras.Load().Problems; problems != nil {
 		for _, text := range problems() {
@@ -26,19 +28,24 @@ var doctorRPC = procedure[[]string, []doctor.Finding]{path: "/doctor", timeout: 
 		}
 	}
 	return list, nil
-}}
+}
 
-var describeRPC = procedure[struct{}, doctor.Description]{path: "/describe", respond: func(r *run, _ context.Context, _ struct{}) (doctor.Description, error) {
+var describeRPC = procedure[struct{}, doctor.Description]{path: "/describe", respond: (*run).ownDescription}
+
+// ownDescription returns what the doctor compares between this host and the others.
+func (r *run) ownDescription(_ context.Context, _ struct{}) (doctor.Description, error) {
 	return doctor.Describe(new(r.node.Status())), nil
-}}
+}
 
 // describeHost returns what the doctor needs to know about this host.
 func (r *run) describeHost() *doctor.Host {
-	h := &doctor.Host{Status: new(r.node.Status()), DropsPackets: r.node.DropsPackets, Ask: func(ctx context.Context, id string) (doctor.Description, error) {
-		ctx, cancel := context.WithTimeout(ctx, rpcTimeout) // or a host that waits for a silent one would seem silent itself
+	ask := func(ctx context.Context, id string) (doctor.Description, error) {
+		// Give up well before doctorTimeout. Otherwise this host would seem silent while it waits for a silent peer.
+		ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 		defer cancel()
 		return describeRPC.call(ctx, r, id, struct{}{})
-	}}
+	}
+	h := &doctor.Host{Status: new(r.node.Status()), DropsPackets: r.node.DropsPackets, Ask: ask}
 	if r.refusing.Load() {
 		h.Refusal = "this host refuses reports, since the sender has another cluster name or key, or the ID of another host: the log names it"
 		for _, e := range r.Events.Since(time.Time{}) {
@@ -60,7 +67,9 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 	s := r.node.Status()
 	var ids []string
 	for i := range s.Members {
-		if m := &s.Members[i]; m.State != reports.Down || !m.Final { // otherwise it was stopped on purpose
+		m := &s.Members[i]
+		stoppedOnPurpose := m.State == reports.Down && m.Final
+		if !stoppedOnPurpose {
 			ids = append(ids, m.ID)
 		}
 	}

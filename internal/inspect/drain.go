@@ -15,26 +15,29 @@ type drainRequest struct {
 	By string `json:"by"`
 }
 
+// drainMessages has the log's message for each kind of drain.
+var drainMessages = map[status.Drain]string{
+	{}:                                    "this host takes connections again",
+	{NoNewFlows: true}:                    "this host takes no new connections",
+	{NoRedirects: true}:                   "this host redirects no connections",
+	{NoNewFlows: true, NoRedirects: true}: "this host takes no new connections, and redirects none",
+}
+
 var drainRPC = procedure[drainRequest, Host]{path: "/drain", respond: (*run).drain}
 
 // drain makes this host stop doing what the request says, and resume everything else.
-func (r *run) drain(ctx context.Context, o drainRequest) (Host, error) {
-	if o.By != "" && !reports.ValidID(o.By) {
-		return Host{}, fmt.Errorf("the request is by %q, which is no valid ID", o.By)
+func (r *run) drain(ctx context.Context, request drainRequest) (Host, error) {
+	if request.By != "" && !reports.ValidID(request.By) {
+		return Host{}, fmt.Errorf("the request is by %q, which is no valid ID", request.By)
 	}
-	if err := r.node.Drain(o.Drain); err != nil {
+	if err := r.node.Drain(request.Drain); err != nil {
 		return Host{}, err
 	}
 	if save := r.extras.Load().SaveDrain; save != nil {
-		if err := save(o.Drain); err != nil {
+		if err := save(request.Drain); err != nil {
 			r.Log.Warn("the next router will not know of this change", "err", err)
 		}
 	}
-	r.Log.Info(map[status.Drain]string{
-		{}:                                    "this host takes connections again",
-		{NoNewFlows: true}:                    "this host takes no new connections",
-		{NoRedirects: true}:                   "this host redirects no connections",
-		{NoNewFlows: true, NoRedirects: true}: "this host takes no new connections, and redirects none",
-	}[o.Drain], "event", "drain", "by", o.By)
+	r.Log.Info(drainMessages[request.Drain], "event", "drain", "by", request.By)
 	return r.viewSelf(ctx, struct{}{})
 }

@@ -32,11 +32,14 @@ func (r *run) explain(ctx context.Context, f FlowFilter) ([]Explanation, error) 
 	return list, err
 }
 
-// explainDirect returns the reason for a connection whose client means this host, or nil for any other connection.
+// explainDirect returns the reason for a connection whose client always gets the host that it dials. It returns nil
+// for any other connection.
 func (r *run) explainDirect(f *dpr.FlowInfo) *choices.Why {
 	why := &choices.Why{Known: true, Candidates: []choices.Candidate{}}
-	switch isListed, isPeer := r.node.IsDirect(f.Service, f.Client.Addr()); {
-	case f.Inner.Frontend != f.Frontend, !isListed && !isPeer:
+	isListed, isPeer := r.node.IsDirect(f.Service, f.Client.Addr())
+	isTranslated := f.Inner.Frontend != f.Frontend // the client has dialled another host
+	switch {
+	case isTranslated, !isListed && !isPeer:
 		return nil
 	case isListed:
 		why.Text = "the service lists the client as direct, so it always gets the host that it dials"
@@ -53,7 +56,8 @@ func (r *run) explainPersistence(f *dpr.FlowInfo) *choices.Why {
 	if !isBound {
 		return nil
 	}
-	why := &choices.Why{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []choices.Candidate{}}
+	servingHost := cmp.Or(f.Peer, r.id)
+	why := &choices.Why{Known: host == servingHost, BoundTo: host, Candidates: []choices.Candidate{}}
 	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Frontend.Addr())
 	if f.Proto == dpr.UDP {
 		why.Text += " (with QUIC, perhaps from another address)"

@@ -23,7 +23,7 @@ import (
 type FlowFilter struct {
 	Service string     `json:"service,omitempty"`
 	Client  netip.Addr `json:"client,omitzero"`
-	Port    uint16     `json:"port,omitempty"` // the client's, or the one that the server sees in its place
+	Port    uint16     `json:"port,omitempty"` // the client's port, or the port that the server sees in its place
 }
 
 func (f *FlowFilter) matches(x *dpr.FlowInfo) bool {
@@ -55,6 +55,10 @@ type flowRequest struct {
 // maxPage limits a page. As JSON a connection takes about 250 bytes, or 1 KB with its reason.
 const maxPage = 5000
 
+// maxCollected is how many entries listFlows collects before it cuts them down to a page. This bounds its memory,
+// and keeps sorting rare.
+const maxCollected = 4 * maxPage
+
 type flowPage struct {
 	Flows []flowEntry `json:"flows"`
 	More  bool        `json:"more"`
@@ -68,7 +72,7 @@ type flowEntry struct {
 	Frontend netip.AddrPort `json:"frontend"`
 	SeenAs   netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
 	State    string         `json:"state"`
-	Peer     string         `json:"peer,omitempty"`     // the one that serves it; empty: this host
+	Peer     string         `json:"peer,omitempty"`     // the serving host; empty if that is this host
 	Lost     bool           `json:"lost,omitempty"`     // the host that served it is gone
 	ByQuota  bool           `json:"by_quota,omitempty"` // Since and Why assume that the kernel served it under a local quota
 	Idle     float64        `json:"idle,omitempty"`
@@ -87,7 +91,7 @@ func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err 
 		return page, err
 	}
 	byHash := func(a, b flowEntry) int { return cmp.Compare(a.Hash, b.Hash) }
-	truncate := func() { // only the lowest hashes
+	truncate := func() { // keeps the entries with the lowest hashes
 		slices.SortStableFunc(page.Flows, byHash)
 		if len(page.Flows) > maxPage {
 			page.Flows = page.Flows[:maxPage]
@@ -116,7 +120,7 @@ func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err 
 			}
 			page.Flows = append(page.Flows, entry)
 		}
-		if len(page.Flows) == 4*maxPage {
+		if len(page.Flows) == maxCollected {
 			truncate()
 		}
 		if ctx.Err() != nil {
@@ -160,12 +164,12 @@ type Flow struct {
 type flowReader struct {
 	host string
 	page flowPage
-	at   int
-	q    flowRequest
+	at   int         // the index of the current connection in page
+	q    flowRequest // the request for the next page
 }
 
-// next returns the next connection, or nil at the end.
-func (d *flowReader) next(ctx context.Context, r *run) (*flowEntry, error) {
+// peek returns the current connection, or nil at the end. It fetches a page if it needs one. The caller advances d.at.
+func (d *flowReader) peek(ctx context.Context, r *run) (*flowEntry, error) {
 	if d.at == len(d.page.Flows) {
 		if !d.page.More {
 			return nil, nil
@@ -212,13 +216,13 @@ func (r *run) flows(ctx context.Context, q flowRequest, yield func(*Flow) bool) 
 		entries := make(map[string]*flowEntry) // about the connection with the lowest hash, by host
 		var lowest uint64
 		for _, d := range readers {
-			f, err := d.next(ctx, r)
+			f, err := d.peek(ctx, r)
 			switch {
 			case err != nil:
 				errs = append(errs, err)
 				d.page = flowPage{}
 				d.at = 0
-			case f == nil:
+			case f == nil: // this host's list has ended
 			case len(entries) == 0 || f.Hash < lowest:
 				lowest = f.Hash
 				entries = map[string]*flowEntry{d.host: f}
@@ -257,11 +261,16 @@ func (r *run) frontendOwners() map[netip.Addr]string {
 // who should serve it, and the serving host confirms that.
 func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *Flow {
 	var view *Flow
-	// At an address that several hosts have, the serving host may take a redirected connection for one of its local quota.
-	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(entries)), func(f *flowEntry) bool { return f.Peer != "" })
+	isRedirected := false
+	for _, f := range entries {
+		if f.Peer != "" {
+			isRedirected = true
+		}
+	}
 	for _, host := range slices.Sorted(maps.Keys(entries)) {
 		f := entries[host]
-		if at := f.Frontend.Addr(); view == nil {
+		if view == nil {
+			at := f.Frontend.Addr()
 			view = &Flow{
 				Service:   f.Service,
 				Client:    f.Client,
@@ -284,6 +293,8 @@ func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *Flo
 			view.Idle = f.Idle
 		}
 		if f.ByQuota && isRedirected {
+			// The serving host has mistaken the connection for one that it served under its local quota. That can
+			// happen at an address that several hosts have.
 			continue
 		}
 		isFirstReason := view.Since.IsZero() && f.Why != nil

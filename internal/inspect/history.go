@@ -26,8 +26,8 @@ type ownTimeline struct {
 // A timeline has one value of each kind for each step. Null means unknown.
 type timeline struct {
 	Connections []*int     `json:"connections"`
-	Dialled     []*int     `json:"dialled"`           // the new connections of the step that were dialled at the host,
-	Served      []*int     `json:"served"`            // and those that it has served
+	Dialled     []*int     `json:"dialled"`           // the new connections of the step that were dialled at the host
+	Served      []*int     `json:"served"`            // the new connections of the step that the host served
 	MeanWait    []*float64 `json:"mean_wait_seconds"` // in the minute before the step
 }
 
@@ -36,7 +36,8 @@ type history struct {
 	mu      sync.Mutex
 	own     ownTimeline
 	counted sample // at the last step
-	// peers has what the other hosts have reported, by ID. So their curves outlive them and their routers.
+	// peers has what the other hosts have reported, by ID. So a peer's history can be shown after it has
+	// stopped or restarted.
 	peers map[string]*peerHistory
 }
 
@@ -72,7 +73,8 @@ func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	h.recordPeers(step, members)
 }
 
-// increase returns by how much a sum of counters has grown. It falls if a service is removed.
+// increase returns by how much a sum of counters has grown. It returns 0 if the sum has fallen, as it does when a
+// service is removed.
 func increase(was, is uint64) *int { return new(int(is - min(was, is))) }
 
 // appendStep returns a new list with the last historySteps values, after adding unknown ones and then x.
@@ -113,7 +115,7 @@ func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	defer h.mu.Unlock()
 	for id, peer := range h.peers {
 		if _, responded := hosts[id]; !responded {
-			hosts[id] = new(ownTimeline).upTo(end)
+			hosts[id] = new(ownTimeline).upTo(end) // all steps are unknown
 		}
 		for i, known := range hosts[id].Connections {
 			step := end - historySteps + 1 + int64(i)
@@ -124,11 +126,14 @@ func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	}
 }
 
-var historyRPC = procedure[struct{}, ownTimeline]{path: "/history", respond: func(r *run, _ context.Context, _ struct{}) (ownTimeline, error) {
+var historyRPC = procedure[struct{}, ownTimeline]{path: "/history", respond: (*run).ownHistory}
+
+// ownHistory returns this host's timeline.
+func (r *run) ownHistory(_ context.Context, _ struct{}) (ownTimeline, error) {
 	r.history.mu.Lock()
 	defer r.history.mu.Unlock()
-	return r.history.own, nil // its values never change
-}}
+	return r.history.own, nil // safe to share, since appendStep never modifies a list
+}
 
 // A historyView is the history of the whole cluster.
 type historyView struct {
@@ -153,23 +158,24 @@ func (r *run) viewHistory(ctx context.Context, now time.Time) historyView {
 	return view
 }
 
-// upTo returns the historySteps steps that end with this one.
+// upTo returns the historySteps steps up to and including the step end.
 func (c *ownTimeline) upTo(end int64) timeline {
-	old := end - c.Last
+	lag := end - c.Last
 	return timeline{
-		Connections: alignSteps(c.Connections, old),
-		Dialled:     alignSteps(c.Dialled, old),
-		Served:      alignSteps(c.Served, old),
-		MeanWait:    alignSteps(c.MeanWait, old),
+		Connections: alignSteps(c.Connections, lag),
+		Dialled:     alignSteps(c.Dialled, lag),
+		Served:      alignSteps(c.Served, lag),
+		MeanWait:    alignSteps(c.MeanWait, lag),
 	}
 }
 
-// alignSteps returns historySteps values up to now, from a list whose last value is old steps ago. old may be
+// alignSteps returns historySteps values up to now, from a list whose last value is lag steps old. lag may be
 // negative, since clocks may differ.
-func alignSteps[T any](list []*T, old int64) []*T {
+func alignSteps[T any](list []*T, lag int64) []*T {
 	all := make([]*T, historySteps)
+	first := int64(historySteps-len(list)) - lag // where list[0] belongs
 	for i, x := range list {
-		if at := int64(historySteps-len(list)+i) - old; at >= 0 && at < historySteps {
+		if at := first + int64(i); at >= 0 && at < historySteps {
 			all[at] = x
 		}
 	}

@@ -27,7 +27,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A Router is one run of a host's router. Its methods are those of node.Node, where that has them.
+// A Router is one run of a host's router. A method that node.Node also has does the same as there.
 type Router interface {
 	Status() status.Status
 	// Members returns the Members of the status, and costs less.
@@ -42,13 +42,13 @@ type Router interface {
 	IsDirect(service string, client netip.Addr) (isListed, isPeer bool)
 	// Call calls the PeerHandler of another host.
 	Call(ctx context.Context, host, path string, request, response any) error
-	// DropsPackets reports whether a host replies to ARP or neighbour discovery, but to no ping. It takes up to seconds.
+	// DropsPackets reports whether a host replies to ARP or neighbour discovery, but to no ping. It may block for seconds.
 	DropsPackets(ctx context.Context, node netip.AddrPort) bool
 	Drain(status.Drain) error
 	Forget(host string) error
 }
 
-// An Inspector answers for one node, whether that has a router or not. Its methods may be called from several goroutines.
+// An Inspector answers for one node, even while the node has no router. Its methods may be called from several goroutines.
 type Inspector struct {
 	// Log writes to the program's logger, and to Events.
 	Log    *slog.Logger
@@ -92,20 +92,22 @@ func New(id string, log *slog.Logger, router func() (Router, error)) *Inspector 
 // SetExtras replaces the extras.
 func (in *Inspector) SetExtras(x Extras) { in.extras.Store(&x) }
 
-// A run is the inspector with the router of one moment, so that a request sees no other.
+// A run pairs the inspector with the current router. So a request uses one router throughout, even if the node
+// replaces it meanwhile.
 type run struct {
 	*Inspector
 	node  Router // nil while the host serves alone
-	alone error  // why it does
+	alone error  // why there is no router; nil if there is one
 }
 
 func (in *Inspector) current() *run {
 	router, why := in.router()
 	if why != nil {
 		text, _, _ := strings.Cut(why.Error(), "\n\n") // visitors must not see the stack of a panic
-		return &run{in, nil, fmt.Errorf("this program has no router, and serves only its own clients: %s", setting.StripPackageNames(text))}
+		alone := fmt.Errorf("this program has no router, and serves only its own clients: %s", setting.StripPackageNames(text))
+		return &run{Inspector: in, alone: alone}
 	}
-	return &run{in, router, nil}
+	return &run{Inspector: in, node: router}
 }
 
 // Status returns the router's status, or why there is no router.
@@ -130,15 +132,18 @@ func (in *Inspector) PeerHandler() http.Handler {
 	return mux
 }
 
-// maxSeedRetry is the longest time between two attempts of gossip to reach a seed. Only those show that
-// the seed is still refused.
+// maxSeedRetry is the longest time between two attempts of gossip to reach a seed. Nothing is refused
+// between two attempts, so a refusal counts as current for this long.
 const maxSeedRetry = 30 * time.Second
 
 // Run records the state of this host every two seconds, and serves the host's socket, until ctx is done. inHost
 // calls a function in the host's network namespace. If it is nil, there is no socket.
 func (in *Inspector) Run(ctx context.Context, inHost func(func() error) error) {
-	for more := true; more; more = cadence.Sleep(ctx, panicPause) {
+	for {
 		in.survive(ctx, func(ctx context.Context) { in.recordAndServe(ctx, inHost) })
+		if !cadence.Sleep(ctx, panicPause) {
+			return
+		}
 	}
 }
 
@@ -176,7 +181,9 @@ func (in *Inspector) recordAndServe(ctx context.Context, inHost func(func() erro
 			refusingUntil = time.Now().Add(maxSeedRetry)
 		}
 		in.refusing.Store(refused > before || time.Now().Before(refusingUntil))
-		if !cadence.Sleep(ctx, max(cadence.Wait(time.Now(), historyStep), historyStep/4)) {
+		const minPause = historyStep / 4 // keeps two samples apart
+		untilNextStep := cadence.Wait(time.Now(), historyStep)
+		if !cadence.Sleep(ctx, max(untilNextStep, minPause)) {
 			return
 		}
 	}

@@ -18,8 +18,8 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// A procedure is a question that each host answers about itself. This host calls its own directly, and those of other
-// hosts over the cluster's control channel.
+// A procedure is a question that each host answers about itself. Q is the request, and A the response. This host is
+// asked by a function call, and other hosts over the cluster's control channel.
 type procedure[Q, A any] struct {
 	path    string
 	respond func(*run, context.Context, Q) (A, error)
@@ -72,8 +72,8 @@ type sharedCall[A any] struct {
 	rpcResult[A]
 }
 
-// callShared is call for anonymous requests. They can choose nothing about it, neither its request nor its end, and
-// all share its result, which they must not change. So however many there are, a peer gets one call a second.
+// callShared calls a peer for anonymous clients. They all share one call, so the peer gets one call a second however
+// many they are. The call sends the zero request, and no client can cancel it. Callers must not modify the result.
 func (q procedure[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, err error) {
 	key := [2]string{host, q.path}
 	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
@@ -82,8 +82,9 @@ func (q procedure[Q, A]) callShared(ctx context.Context, r *run, host string) (a
 		new(panics.Group).Go(context.Background(), func() {
 			ctx, cancel := context.WithTimeout(context.Background(), rpcTimeout)
 			defer cancel()
-			c.err = errPanic
-			r.survive(ctx, func(ctx context.Context) { c.response, c.err = q.call(ctx, r, host, *new(Q)) })
+			c.err = errPanic // stays only if the call panics
+			var zeroRequest Q
+			r.survive(ctx, func(ctx context.Context) { c.response, c.err = q.call(ctx, r, host, zeroRequest) })
 			close(c.done)
 			time.AfterFunc(sharedFor, func() { r.sharedCalls.Delete(key) })
 		})
@@ -99,7 +100,7 @@ func (q procedure[Q, A]) callShared(ctx context.Context, r *run, host string) (a
 // explainCallError returns an error that says what to do if a host has not responded.
 func explainCallError(host string, err error) error {
 	switch {
-	case errors.Is(err, syscall.ECONNREFUSED): // the kernel replies, but no router
+	case errors.Is(err, syscall.ECONNREFUSED): // the host's kernel replies, but no router listens
 		return fmt.Errorf("host %s: %w", host, doctor.ErrNoRouter)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("host %s: %w", host, errNoResponse)
@@ -127,7 +128,7 @@ const rpcTimeout = 3 * time.Second
 func (q procedure[Q, A]) callAll(ctx context.Context, r *run, request Q) map[string]rpcResult[A] {
 	if r.alone != nil {
 		a, err := q.respond(r, ctx, request)
-		return map[string]rpcResult[A]{r.id: {a, err}}
+		return map[string]rpcResult[A]{r.id: {response: a, err: err}}
 	}
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(q.timeout, rpcTimeout))
 	defer cancel()
@@ -143,7 +144,7 @@ func (q procedure[Q, A]) callAll(ctx context.Context, r *run, request Q) map[str
 			a, err := q.call(ctx, r, m.ID, request)
 			mu.Lock()
 			defer mu.Unlock()
-			results[m.ID] = rpcResult[A]{a, err}
+			results[m.ID] = rpcResult[A]{response: a, err: err}
 		})
 	}
 	calling.Wait()

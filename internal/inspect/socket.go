@@ -11,9 +11,9 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. That belongs to
-// the network namespace, as the router does, and the kernel cleans it up. But it has no permissions, and any user can
-// take a free name. So both ends ask the kernel who is at the other.
+// An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. Such a socket
+// belongs to the network namespace, as the router does, and the kernel cleans it up. But it has no permissions, and any
+// user can take a free name. So each end asks the kernel which user is at the other end.
 const (
 	// RouterSocket is the socket of the program that has this host's router.
 	RouterSocket = "@carom/router"
@@ -40,9 +40,9 @@ type socket struct {
 	log     *slog.Logger
 	serving panics.Group
 
-	listener net.Listener // nil while it has no name
-	name     string       // that it has, or wants
-	failures int          // in a row
+	listener net.Listener // nil while the socket is not bound
+	name     string       // the name of the last attempt to listen
+	failures int          // how many attempts in a row have failed
 }
 
 func newSocket(h http.Handler, inHost func(func() error) error, log *slog.Logger) *socket {
@@ -53,7 +53,8 @@ func newSocket(h http.Handler, inHost func(func() error) error, log *slog.Logger
 // router may take a moment to give the name up.
 const warnAfterFailures = 3
 
-// keep takes the right name, if it is free.
+// keep listens on RouterSocket if there is a router, and on AloneSocket otherwise. If the name is taken, the next
+// call tries again.
 func (s *socket) keep(ctx context.Context, hasRouter bool) {
 	name := AloneSocket
 	if hasRouter {
@@ -68,12 +69,15 @@ func (s *socket) keep(ctx context.Context, hasRouter bool) {
 	}
 	s.name = name
 	s.listener = nil
-	err := s.inHost(func() (err error) { s.listener, err = listenAbstract(name); return err })
+	err := s.inHost(func() (err error) {
+		s.listener, err = listenAbstract(name)
+		return err
+	})
 	if err == nil {
 		ln := s.listener
 		s.serving.Go(ctx, func() { _ = s.server.Serve(connlimit.Listener(ln, MaxConns)) }) // ends when the listener closes
 	}
-	if err == nil || !hasRouter { // several programs may have no router
+	if err == nil || !hasRouter { // another program without a router may rightly hold AloneSocket
 		s.failures = 0
 		return
 	}

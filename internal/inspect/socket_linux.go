@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 )
 
-// listenAbstract listens for root, and for this process's user.
+// listenAbstract returns a listener that admits only root and this process's user.
 func listenAbstract(name string) (net.Listener, error) {
 	ln, err := net.Listen("unix", name)
 	if err != nil {
@@ -36,7 +36,8 @@ func (l ownerListener) Accept() (net.Conn, error) {
 	}
 }
 
-// nobody is also what the kernel calls all users that this user namespace has no number for.
+// nobody is the ID that the kernel reports for every user who is not mapped into this user namespace. So it
+// identifies no one.
 const nobody = 65534
 
 func mayInspect(user, owner int) bool {

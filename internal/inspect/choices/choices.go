@@ -38,9 +38,9 @@ type slot struct {
 	isQuota     bool             // it stands for the connections that the kernel served under a local quota, and has no flow
 	do          lb.Action
 	host        int32                // index of the chosen host in the snapshot
-	conns       [maxCandidates]int32 // of the summary's candidates, when it was made
+	conns       [maxCandidates]int32 // of the summary's candidates, at the time of the choice
 	waiting     [maxCandidates]int32
-	fresh       [maxCandidates]bool // whether these were pushed
+	fresh       [maxCandidates]bool // whether conns and waiting came from a load notice
 	chosenConns int32               // connections of the chosen host, which need not be a candidate
 	chosenPrice time.Duration       // the price of the chosen host
 }
@@ -51,7 +51,7 @@ type snapshotSummary struct {
 	service    string
 	policy     lb.Policy
 	built      time.Time     // by the wall clock
-	clock      time.Duration // the time by the clock of Pick at built
+	clock      time.Duration // the same moment as built, by the clock of Pick
 	isComplete bool          // the candidates are all hosts
 	index      []int32       // the candidates' indexes in the snapshot
 
@@ -122,17 +122,29 @@ func (x *snapshotSummary) hosts() []lb.Host {
 	return hosts
 }
 
-// rankCandidate sorts this host first, then those that send it load notices, then the rest, each by connections. Ineligible hosts come last.
+// The ranks of the groups of candidates. An eligible peer's connections are added to the rank of its group. They
+// count only up to maxRankedConns, so that the groups do not overlap.
+// The difference of any two ranks fits into 32 bits.
+const (
+	rankLocal          = -1
+	rankWithNotices    = 0
+	rankWithoutNotices = 1 << 30
+	rankIneligible     = 1<<31 - 2
+
+	maxRankedConns = 1 << 29
+)
+
+// rankCandidate returns a host's key for sorting. The hosts with the lowest ranks are remembered.
 func rankCandidate(s *lb.Snapshot, i int32) int {
 	switch h := &s.Hosts[i]; {
-	case s.Hosts[i].IsLocal():
-		return -1
+	case h.IsLocal():
+		return rankLocal
 	case !h.Eligible():
-		return 1<<31 - 2
+		return rankIneligible
 	case h.Notice != nil:
-		return int(min(h.Estimate(), 1<<29))
+		return rankWithNotices + int(min(h.Estimate(), maxRankedConns))
 	default:
-		return 1<<30 + int(min(h.Estimate(), 1<<29))
+		return rankWithoutNotices + int(min(h.Estimate(), maxRankedConns))
 	}
 }
 
@@ -152,7 +164,7 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 	if !entry.mu.TryLock() {
 		return
 	}
-	defer entry.mu.Unlock() // a policy may have named a host that does not exist
+	defer entry.mu.Unlock() // deferred, since this panics if a policy names a host that does not exist
 	entry.flow = f
 	entry.at = now
 	entry.summary = x
@@ -192,10 +204,10 @@ type Index struct {
 
 // Index returns the remembered choices and quotas.
 func (c *Log) Index() Index {
-	r := Index{make(map[uint64]Record), make(map[string][]Record)}
+	r := Index{byHash: make(map[uint64]Record), quotas: make(map[string][]Record)}
 	for i := range c.ring {
 		switch made := c.ring[i].read(); {
-		case made.summary == nil:
+		case made.summary == nil: // the slot is unused
 		case made.IsQuota:
 			r.quotas[made.summary.service] = append(r.quotas[made.summary.service], made)
 		case r.byHash[made.flow.Conn].At.Before(made.At):
@@ -231,13 +243,14 @@ func (e *slot) read() Record {
 const (
 	// beganTolerance is how far dpr.FlowInfo.Started may be off.
 	beganTolerance = 1100 * time.Millisecond
-	// maxChoiceAge is how much older than a connection's first packet here its choice may be, since the SYN may have
-	// gone to a peer first. A quota lasts no longer, since it ends with its snapshot.
+	// maxChoiceAge is the longest time from a choice until its connection begins on this host. The SYN may have gone
+	// to a peer first. The limit also covers a quota, which ends with its snapshot.
 	maxChoiceAge = 4 * time.Second
 )
 
-// Find returns why a connection is where it is. began is zero unless the kernel may have served it under a local
-// quota. Then a much older choice was for another connection with the same ports.
+// Find returns the choice or the quota that has placed a connection. If the kernel may have served the connection
+// under a local quota, began is when it began; otherwise began is zero. A choice from long before began is ignored,
+// since it was made for an earlier connection with the same ports.
 func (r Index) Find(hash uint64, service string, began time.Time) (c Record, known bool) {
 	earliest := began.Add(-beganTolerance - maxChoiceAge)
 	c, known = r.byHash[hash]

@@ -28,7 +28,7 @@ type Candidate struct {
 	Connections int     `json:"connections"`
 	Weight      int     `json:"weight"`
 	State       string  `json:"state"`
-	Why         string  `json:"why,omitempty"` // it is not eligible
+	Why         string  `json:"why,omitempty"` // why the host is not eligible
 	Age         float64 `json:"age_seconds"`   // of the host's last report
 	Eligible    bool    `json:"eligible"`
 	// Waiting is lb.Host.Waiting, or nil for a peer without a load notice.
@@ -97,6 +97,7 @@ func (c *Record) describe(seen []Candidate, self string) string {
 	if text := c.describePrice(seen, own, chosen); text != "" {
 		return text
 	}
+	redirected := c.choice.Action == lb.Redirect
 	switch {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
@@ -105,13 +106,13 @@ func (c *Record) describe(seen []Candidate, self string) string {
 			self, connections(seen[own].Connections))
 	case own < 0:
 		return "this host serves no connections itself"
-	case c.choice.Action == lb.Redirect && !seen[own].Eligible:
+	case redirected && !seen[own].Eligible:
 		return fmt.Sprintf("%s may get no new connections: %s", self, ineligibleReason(&seen[own]))
-	case c.choice.Action == lb.Redirect && chosen >= 0 && c.fresh[chosen] && c.waiting[chosen] < c.waiting[own]:
+	case redirected && chosen >= 0 && c.fresh[chosen] && c.waiting[chosen] < c.waiting[own]:
 		return compareCounts(&seen[chosen], &seen[own])
-	case c.choice.Action == lb.Redirect && chosen >= 0:
+	case redirected && chosen >= 0:
 		return fmt.Sprintf("%s had %s, and %s had %d", seen[chosen].ID, connections(seen[chosen].Connections), self, seen[own].Connections)
-	case c.choice.Action == lb.Redirect:
+	case redirected:
 		return fmt.Sprintf("the chosen host had %s, and %s had %d", connections(c.chosenConns), self, seen[own].Connections)
 	}
 	for i := range seen {
@@ -128,8 +129,8 @@ func (c *Record) describe(seen []Candidate, self string) string {
 
 // compareCounts gives both measures of load, for two hosts whose Waiting is known.
 func compareCounts(a, b *Candidate) string {
-	return fmt.Sprintf("%s had %s, and %s had %d; waiting requests: %d at %[1]s, and %[6]d at %[3]s",
-		a.ID, connections(a.Connections), b.ID, b.Connections, *a.Waiting, *b.Waiting)
+	return fmt.Sprintf("%s had %s, and %s had %d; waiting requests: %d at %s, and %d at %s",
+		a.ID, connections(a.Connections), b.ID, b.Connections, *a.Waiting, a.ID, *b.Waiting, b.ID)
 }
 
 func ineligibleReason(v *Candidate) string {
@@ -139,8 +140,8 @@ func ineligibleReason(v *Candidate) string {
 	return cmp.Or(v.Why, v.State)
 }
 
-// findCompared finds out which hosts the policy compared. It asks the policy again for each host: if this
-// host were full and that one were empty, would it be chosen? This works only for policies that choose
+// findCompared finds out which hosts the policy compared. It asks the policy again for each host: would that
+// host be chosen if it were empty and all others were full? This works only for policies that choose
 // by connections and the flow's hash, and have no memory.
 func (c *Record) findCompared() (list [maxCandidates]bool) {
 	x := c.summary
@@ -150,12 +151,15 @@ func (c *Record) findCompared() (list [maxCandidates]bool) {
 	default:
 		return list
 	}
-	if own >= 0 && !c.IsQuota && c.fresh != list { // least connections looks at all fresh counts
+	if own < 0 || c.IsQuota {
+		return list
+	}
+	if slices.Contains(c.fresh[:], true) { // least connections looks at all fresh counts
 		list = c.fresh
 		list[own] = true
 		return list
 	}
-	if own < 0 || !x.isComplete || c.IsQuota {
+	if !x.isComplete {
 		return list
 	}
 	list[own] = true
@@ -168,7 +172,8 @@ func (c *Record) findCompared() (list [maxCandidates]bool) {
 			hosts[j].Conns = math.MaxInt32
 		}
 		hosts[i].Conns = 0
-		again := x.policy.Build(&lb.Snapshot{Hosts: hosts}).Pick(c.flow, time.Duration(0))
+		picker := x.policy.Build(&lb.Snapshot{Hosts: hosts})
+		again := picker.Pick(c.flow, time.Duration(0))
 		list[i] = again.Action == lb.Redirect && again.Host == i
 	}
 	return list

@@ -24,7 +24,12 @@ type recordingPolicy struct {
 
 // Build implements lb.Policy.
 func (w recordingPolicy) Build(s *lb.Snapshot) lb.Picker {
-	return &recordingPicker{w.Policy.Build(s), w, summarizeSnapshot(w.service, w.Policy, s), s.Hosts}
+	return &recordingPicker{
+		Picker:          w.Policy.Build(s),
+		recordingPolicy: w,
+		summary:         summarizeSnapshot(w.service, w.Policy, s),
+		hosts:           s.Hosts,
+	}
 }
 
 type recordingPicker struct {
@@ -56,7 +61,7 @@ func (p *recordingPicker) LocalQuota() int {
 		return 0
 	}
 	n := picker.LocalQuota()
-	if n > 1 { // the first is the connection of the last choice
+	if n > 1 { // a quota of 1 covers only the connection that Pick has just recorded
 		p.choices.addQuota(p.summary, p.hosts)
 	}
 	return n

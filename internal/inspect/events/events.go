@@ -107,7 +107,9 @@ func newEvent(r *slog.Record) Event {
 	var more []string
 	why := ""
 	r.Attrs(func(a slog.Attr) bool {
-		value, stack, isPanic := strings.Cut(strings.Trim(a.Value.String(), "[]"), "\n\n") // as package panics writes it
+		text := strings.Trim(a.Value.String(), "[]") // lists are shown without their brackets
+		// Package panics puts an empty line between a panic and its stack.
+		value, stack, isPanic := strings.Cut(text, "\n\n")
 		if isPanic {
 			e.Output = stack
 		}

@@ -99,6 +99,9 @@ var (
 // states are the possible states of a host.
 var states = []reports.State{reports.Up, reports.Joining, reports.Draining, reports.Stale, reports.Down}
 
+// ownStates are the states that a host can report about itself. Only its peers can find it stale or down.
+var ownStates = []reports.State{reports.Up, reports.Joining, reports.Draining}
+
 // NewDesc describes one of carom's metrics.
 func NewDesc(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("carom_"+name, help, labels, nil)
@@ -153,7 +156,7 @@ func (to Sink) flag(d *prometheus.Desc, is bool, labels ...string) {
 }
 
 func (to Sink) collectSelf(s *status.Status) {
-	for _, state := range states[:3] { // only peers can see the others
+	for _, state := range ownStates {
 		to.flag(descState, s.State == state, state.String())
 	}
 	mine := 0
@@ -226,13 +229,14 @@ func (to Sink) collectDatapath(s *status.Status) {
 	}
 }
 
-// captureOutcomes returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
-func captureOutcomes(s *datapath.Stats, by string) map[string]uint64 {
+// captureOutcomes returns the datapath's counts by outcome. It omits the outcomes that this kind of datapath cannot
+// count, since a 0 would look like good news.
+func captureOutcomes(s *datapath.Stats, kind string) map[string]uint64 {
 	outcomes := map[string]uint64{
 		"offloaded": s.Offloaded, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
 	}
-	if by != "userspace" {
+	if kind != "userspace" {
 		maps.Copy(outcomes, map[string]uint64{
 			"not-service": s.NotService, "local": s.Local, "from-peers": s.FromPeers, "to-clients": s.ToClients,
 			"captured-syn": s.CapturedSYN, "captured-other": s.CapturedOther,
@@ -256,7 +260,8 @@ func reportResults(r *reports.Stats) map[string]uint64 {
 func (to Sink) collectNotices(s *reports.NoticeStats) {
 	to.Count(descNoticesOut, s.SentNotices, "notice")
 	to.Count(descNoticesOut, s.SentWatches, "watch")
-	for result, n := range map[string]uint64{"notice": s.Notices, "watch": s.Watches, "invalid": s.Invalid, "replayed": s.Replayed, "unwanted": s.Unwanted} {
+	received := map[string]uint64{"notice": s.Notices, "watch": s.Watches, "invalid": s.Invalid, "replayed": s.Replayed, "unwanted": s.Unwanted}
+	for result, n := range received {
 		to.Count(descNoticesIn, n, result)
 	}
 }

@@ -12,14 +12,17 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// DescribeCluster fills in what a status says about the hosts. members are those of the load table, and become the
-// status's own. ID must be set.
+// DescribeCluster fills in what a status says about the hosts. members are the hosts in the load table. The
+// status modifies and keeps that slice. The caller must have set s.ID.
 func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, now time.Time) {
+	// Peers that have left are not listed. Silent peers are removed too, since the loop below adds each of them as
+	// down, whether the load table still has it or not.
 	s.Members = slices.DeleteFunc(members, func(m reports.Member) bool {
 		p := out.Peer(m.ID)
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})
 	s.Unverified = maps.Clone(out.Unverified)
+	// An unverified host has never responded on the control channel. The loop adds the peers that no longer do.
 	s.SyncFailed = slices.Collect(maps.Keys(out.Unverified))
 	for i := range out.Peers {
 		p := &out.Peers[i]
@@ -76,16 +79,32 @@ func (s *Status) listTakeovers(out *cluster.Output, now time.Time) (list []Takeo
 	return list
 }
 
-// SeparateFloating moves the addresses that a peer has from Lost to Floating. No node address floats.
+// SeparateFloating finds the addresses in Lost that have moved to a peer, as with VRRP, and lists them in Floating
+// instead. node is this host's node address. It identifies the host, so it counts as lost even if a peer has it.
 func (s *Status) SeparateFloating(node netip.Addr) {
-	s.Lost = slices.DeleteFunc(s.Lost, func(a netip.Addr) bool {
-		floats := a != node && slices.ContainsFunc(s.Members, func(m reports.Member) bool {
-			has := func(r reports.ServiceReport) bool { return slices.Contains(r.Frontends, a) }
-			return !m.Local && m.State != reports.Down && m.Node.Addr() != a && slices.ContainsFunc(m.Services, has)
-		})
-		if floats {
+	stillLost := s.Lost[:0]
+	for _, a := range s.Lost {
+		if a != node && s.hasMovedToPeer(a) {
 			s.Floating = append(s.Floating, a)
+		} else {
+			stillLost = append(stillLost, a)
 		}
-		return floats
-	})
+	}
+	s.Lost = stillLost
+}
+
+// hasMovedToPeer reports whether a running peer offers a service at an address. The peer's own node address does not count.
+func (s *Status) hasMovedToPeer(a netip.Addr) bool {
+	for i := range s.Members {
+		m := &s.Members[i]
+		if m.Local || m.State == reports.Down || m.Node.Addr() == a {
+			continue
+		}
+		for _, service := range m.Services {
+			if slices.Contains(service.Frontends, a) {
+				return true
+			}
+		}
+	}
+	return false
 }

@@ -14,7 +14,7 @@ import (
 // An Obstacle is what keeps the peers from taking over a host's addresses. The zero value means that nothing does.
 type Obstacle struct {
 	Why string
-	// Cure says what to do. It is empty if the obstacle follows from another fault, or is meant to be.
+	// Cure says what to do. It is empty if the obstacle follows from another fault, or is intended.
 	Cure string
 }
 
@@ -24,8 +24,8 @@ const (
 )
 
 // FindObstacle says whether a peer would take over all addresses of this host, if it were switched off now. It promises
-// a takeover only if the probes have shown that the network allows one. sameLink is cluster.Config.SameLink. The
-// status must be complete otherwise.
+// a takeover only if the probes have shown that the network allows one. sameLink is cluster.Config.SameLink. All
+// fields of the status except NoStandby must have been filled in.
 func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool) Obstacle {
 	local := slices.IndexFunc(s.Members, func(m reports.Member) bool { return m.Local })
 	if local < 0 {
@@ -34,15 +34,16 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	self := &s.Members[local]
 	willing := cluster.ListWilling(self, s.Members)
 	first := slices.IndexFunc(willing, func(m *reports.Member) bool { return sameLink(self, m) })
-	absent := 1 + len(s.PresumedUnreachable) // with this host
+	absent := 1 + len(s.PresumedUnreachable) // the 1 is this host, once it is switched off
 	survivors := len(s.Members) - len(s.PresumedDead) - absent
+	isPair := survivors == 1 && absent == 1
 
 	switch {
 	case len(willing) == 0 && s.Settings.NoTakeover:
 		return Obstacle{"takeover is turned off", "turn it on, or " + cureByDNS}
 	case len(willing) == 0:
 		return Obstacle{Why: "no peer that could is running"}
-	case survivors == 1 && absent == 1 && s.Distances[willing[0].ID].IsFar:
+	case isPair && s.Distances[willing[0].ID].IsFar:
 		return Obstacle{"two distant hosts never take each other over, since a cut between them looks like a death", "add a third host and set move, or " + cureByDNS}
 	case first < 0:
 		return Obstacle{"no peer is on the same network", cureByMove}
@@ -57,28 +58,29 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	return Obstacle{}
 }
 
-// findObstacleAt is FindObstacle for one address, and for the heir whose turn comes first.
-func (s *Status) findObstacleAt(a netip.Addr, heir *reports.Member, sameLink func(owner, standby *reports.Member) bool) Obstacle {
+// findObstacleAt is FindObstacle for one address, and for the standby whose turn comes first.
+func (s *Status) findObstacleAt(a netip.Addr, standby *reports.Member, sameLink func(owner, standby *reports.Member) bool) Obstacle {
 	if !s.offers(a) {
 		return Obstacle{}
 	}
+	// owner stands for this host with only one address, so that sameLink judges that address alone.
 	owner := &reports.Member{Frontends: []netip.Addr{a}}
 	if subnet.Is(a) {
 		owner.Frontends[0] = s.Settings.Addr // a prefix is routed to its host
 	}
-	paths := s.Paths[heir.ID]
+	paths := s.Paths[standby.ID]
 	working := slices.IndexFunc(paths, func(p probe.PathStatus) bool { return p.OK && p.Frontend.Addr() == a })
 	isShared := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && slices.Contains(m.Frontends, a) })
-	// L2 probes go to the heir's node address, so they test only that network.
-	hasTriedL2 := s.Settings.ForwardingMode == dpr.NoPath && sameLink(owner, &reports.Member{Node: heir.Node})
+	// L2 probes go to the standby's node address, so they test only that network.
+	hasTriedL2 := s.Settings.ForwardingMode == dpr.NoPath && sameLink(owner, &reports.Member{Node: standby.Node})
 
 	switch {
 	case isShared:
 		return Obstacle{Why: "an address that hosts share is never taken over"}
-	case !sameLink(owner, heir):
+	case !sameLink(owner, standby):
 		return Obstacle{"the peers are not on all of its networks", cureByMove}
 	case working < 0:
-		return Obstacle{Why: "no probe has shown that " + heir.ID + ", whose turn it would be, accepts " + a.String()}
+		return Obstacle{Why: "no probe has shown that " + standby.ID + ", whose turn it would be, accepts " + a.String()}
 	case s.Settings.MovesAddrs:
 		return Obstacle{}
 	case s.Settings.ForwardingMode == dpr.TunnelAndBack:

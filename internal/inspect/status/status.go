@@ -108,7 +108,7 @@ type Settings struct {
 	Addr                   netip.Addr
 	ReportPort, TunnelPort uint16
 	ForwardingMode         dpr.ForwardingMode
-	// Gossip and MovesAddrs say that there is a Transport, and a MoveAddr.
+	// Gossip says that Config.Transport is set, and MovesAddrs that Config.MoveAddr is set.
 	Gossip, MovesAddrs, NoTakeover bool
 	// Common are the settings that all hosts should have alike.
 	Common []CommonSetting
@@ -119,7 +119,7 @@ type CommonSetting struct {
 	Service string `json:"service,omitempty"` // empty for a setting of the whole host
 	Key     string `json:"key"`
 	Value   string `json:"value"`
-	// Required says that a difference is a fault. Otherwise it may be meant.
+	// Required says that a difference is a fault. Otherwise a difference may be intended.
 	Required bool `json:"required,omitempty"`
 }
 
@@ -133,15 +133,15 @@ type Drain struct {
 type ServiceState struct {
 	// Addrs are the addresses that it is configured with.
 	Addrs []netip.Addr
-	// Backup is its node.Service.Backup.
+	// Backup is the configured node.Service.Backup.
 	Backup []string
-	// Direct is its node.Service.Direct.
+	// Direct lists the clients that always get the host that they dial.
 	Direct []netip.Prefix
 	// Conns is the number of established connections that this host serves.
 	Conns int
 	// Waiting is the latest sample of lb.Host.Waiting.
 	Waiting int
-	// Waits are those of the last minute.
+	// Waits says how long the connections of the last minute have waited for the server.
 	Waits price.Waits
 	// DryRun is nil unless the policy is policies.Stay.
 	DryRun *DryRun
@@ -154,7 +154,8 @@ type DryRun struct {
 	// HasWaits is false for a UDP service without node.Service.Load.
 	HasWaits bool        `json:"has_waits"`
 	Waits    price.Waits `json:"waits"`
-	// Unhealthy says that the server fails its check. It may do so from overload, but can relieve no peer.
+	// Unhealthy says that the server fails its check. The cause may be overload. In any case, such a
+	// server can relieve no peer.
 	Unhealthy bool `json:"unhealthy"`
 	// Prices has what a redirect would cost, by peer.
 	Prices map[string]time.Duration `json:"prices"`
