@@ -68,6 +68,8 @@ const (
 	fanout = 3
 	// minDatagram holds the largest report and its overhead.
 	minDatagram = reports.MaxReportLen + 100
+	// maxDatagram is a little below UDP's limit.
+	maxDatagram = 65000
 )
 
 // withDefaults returns the configuration with its zero fields set, or an error that names
@@ -84,11 +86,12 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Dial == nil {
 		c.Dial = dialFrom(c.Listener)
 	}
-	if c.MaxDatagram < minDatagram || c.MaxDatagram > 65000 {
-		return c, fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
+	if c.MaxDatagram < minDatagram || c.MaxDatagram > maxDatagram {
+		return c, fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to %d, so that every report fits", c.MaxDatagram, minDatagram, maxDatagram)
 	}
-	round := time.Duration(fanout*(c.MaxDatagram+udpOverhead)) * time.Second / time.Duration(c.MaxRate)
-	c.Interval = max(c.Interval, round)
+	bytesPerRound := fanout * (c.MaxDatagram + udpOverhead)
+	atMaxRate := time.Duration(bytesPerRound) * time.Second / time.Duration(c.MaxRate)
+	c.Interval = max(c.Interval, atMaxRate)
 	return c, c.setAdvertise()
 }
 
@@ -101,8 +104,8 @@ func setDefault[T ~int | ~int64](field *T, def T) {
 // validateSeed returns an error if seed is not valid in Config.Seeds. It does not look up names.
 func validateSeed(seed string) error {
 	host, port, err := net.SplitHostPort(seed)
-	n, notNumeric := strconv.Atoi(port)
-	isOutOfRange := notNumeric == nil && (n < 1 || n > math.MaxUint16)
+	n, atoiErr := strconv.Atoi(port)
+	isOutOfRange := atoiErr == nil && (n < 1 || n > math.MaxUint16)
 	switch {
 	case err != nil || host == "" || port == "" || strings.ContainsFunc(seed, unicode.IsSpace):
 		return errors.New("give host:port, with an address or a name and the port of its gossip")

@@ -33,7 +33,7 @@ func (d *delegate) NotifyMsg(msg []byte) {
 }
 
 // GetBroadcasts returns the reports for a datagram. limit is what membership messages have left of their half
-// of the datagram; the reports' own half is added. memberlist calls this unless membership traffic have
+// of the datagram; the reports' own half is added. memberlist calls this unless membership messages have
 // filled their half to the last three bytes.
 func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 	defer panics.Recover(d.ctx)
@@ -88,7 +88,9 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	if _, _, ok := parseMemberName(n.Name); !ok {
 		return fmt.Errorf("gossip: %q is not a host's name", n.Name)
 	}
-	if n.PCur != protocol || n.PMin > protocol || n.PMax < protocol || n.DMin != 0 || n.DCur != 0 {
+	speaksProtocol := n.PCur == protocol && n.PMin <= protocol && protocol <= n.PMax
+	hasDelegateVersion := n.DMin != 0 || n.DCur != 0 // this package sets none
+	if !speaksProtocol || hasDelegateVersion {
 		return fmt.Errorf("gossip: %q speaks version %d of %d to %d, not %d", n.Name, n.PCur, n.PMin, n.PMax, protocol)
 	}
 	return nil
@@ -135,6 +137,7 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	case err == nil && isKeyError(text):
 		w.g.recordRefusal(reports.ErrKey, from.Addr())
 	case strings.Contains(text, "gnoring an alive message"), strings.Contains(text, "ignoring alive message"):
+		// The first pattern lacks its initial, to match both upper and lower case.
 		w.g.updateStats(func(s *reports.Stats) { s.Count(reports.ErrVersion) })
 		w.g.warnOnce("member", "gossip: a member was refused", "why", text)
 	default:

@@ -203,7 +203,7 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
 	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - trailerLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
-	d := &delegate{g, t.ctx}
+	d := &delegate{g: g, ctx: t.ctx}
 	c.Delegate = d
 	c.Events = d
 	c.Alive = d
@@ -218,8 +218,8 @@ const redundancy = 4
 // datagrams of a period. It also tells the table how late reports may come in a cluster of this size.
 func (g *Gossip) pace() (period, minInterval time.Duration) {
 	hosts, length := g.queue.size()
-	perRound := fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
-	rounds := float64(hosts*redundancy) / float64(perRound)
+	reportsPerRound := fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
+	rounds := float64(hosts*redundancy) / float64(reportsPerRound)
 	period = max(g.cfg.Period, time.Duration(rounds*float64(g.cfg.Interval)))
 	if period > g.cfg.Period && g.warned.IsNew("rate", time.Now()) {
 		g.cfg.Logger.Info("gossip: reports become rarer to limit the traffic, so failures are noticed later: to avoid that, split the cluster",
@@ -239,14 +239,15 @@ func relayDelay(hosts int, period, interval time.Duration) time.Duration {
 	rounds := math.Log2(float64(hosts))
 	// Copies go to random hosts, so a host may get none, and must wait for the next report. That happens more
 	// often as the datagrams fill up; see redundancy.
-	missed := min(1+float64(hosts)/64, 3)
+	const hostsPerMiss, maxMissed = 64, 3
+	missed := min(1+float64(hosts)/hostsPerMiss, maxMissed)
 	return time.Duration(rounds*float64(interval) + missed*float64(period))
 }
 
 // The overhead of a datagram, including encryption, and of each message in it.
 const (
 	roundOverhead   = 40 + trailerLen
-	messageOverhead = 3 + 2 // compound and type; age
+	messageOverhead = 3 + 2 // 3 bytes for memberlist's length and type, and about 2 for the report's age
 )
 
 // retransmitLimit is how often this host sends each report: as often as memberlist sends a membership

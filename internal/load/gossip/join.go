@@ -101,7 +101,8 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 		if list.NumMembers() > 1 {
 			wait = seedInterval
 		}
-		timer.Reset(wait - wait/10 + rand.N(wait/5+1))
+		jitter := rand.N(wait/5+1) - wait/10 // up to a tenth either way
+		timer.Reset(wait + jitter)
 		wait = min(2*wait, seedInterval)
 	}
 }
@@ -166,7 +167,10 @@ func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seed
 // isSeed reports whether a seed has the address. Seeds that are names count once they have been looked up.
 func (g *Gossip) isSeed(a netip.Addr) bool {
 	has := func(seed netip.AddrPort) bool { return seed.Addr().Unmap() == a }
-	return slices.ContainsFunc(*g.resolved.Load(), has) || slices.ContainsFunc(*g.seeds.Load(), func(seed string) bool {
+	if slices.ContainsFunc(*g.resolved.Load(), has) {
+		return true
+	}
+	return slices.ContainsFunc(*g.seeds.Load(), func(seed string) bool {
 		at, err := netip.ParseAddrPort(seed)
 		return err == nil && has(at)
 	})

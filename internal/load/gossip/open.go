@@ -8,7 +8,8 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// Open returns a Gossip with sockets of its own, at the host's address. Of cfg, only the tuning counts.
+// Open returns a Gossip with sockets of its own, at the host's address. The table, keys, logger, period and
+// seeds come from host, and replace those of cfg.
 func Open(host reports.TransportConfig, cfg Config) (reports.Transport, error) {
 	listener, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(host.Addr))
 	if err != nil {

@@ -27,7 +27,7 @@ type entry struct {
 	made        time.Time // when its sender made it, on this host's clock
 	ttl         time.Duration
 	final       bool // it says that the host leaves
-	transmits   int  // number of copies; see extraDrainTransmits
+	transmits   int  // how often it was sent, less extraDrainTransmits if its host drains
 	index       int  // index in the heap
 }
 
@@ -57,9 +57,13 @@ func (q *relayQueue) put(r *reports.Report, msg []byte, made time.Time, own bool
 		q.unindex(e)
 	}
 	*e = entry{
-		id: r.ID, incarnation: r.Incarnation, msg: string(msg), made: made,
-		ttl:   ttlPeriods * max(r.Period, reports.DefaultPeriod),
-		final: r.Final, index: e.index,
+		id:          r.ID,
+		incarnation: r.Incarnation,
+		msg:         string(msg),
+		made:        made,
+		ttl:         ttlPeriods * max(r.Period, reports.DefaultPeriod),
+		final:       r.Final,
+		index:       e.index,
 	}
 	if r.State == reports.Draining {
 		e.transmits = -extraDrainTransmits
@@ -136,7 +140,9 @@ func (q *relayQueue) take(now time.Time, overhead, room, limit int) (msgs [][]by
 			msgs = append(msgs, e.encode(now, nil))
 		case need <= room:
 			misses++ // a smaller one may fit
-		} // otherwise it waits until there is less membership traffic, without blocking others
+		default:
+			// The report waits until there is less membership traffic, and does not block others.
+		}
 	}
 	for _, e := range popped {
 		heap.Push(&q.heap, e)

@@ -108,7 +108,8 @@ func (f *replayFilter) forgetOldest() {
 	delete(f.windows, oldest)
 }
 
-// windowLen is by how many datagrams of its session one may be overtaken. A host sends that many in two seconds.
+// windowLen limits reordering: a datagram is refused once it is that far behind the newest of its session.
+// A host sends that many in two seconds.
 const windowLen = 64
 
 // A window remembers the latest sequence numbers of a session, as IPsec's does (RFC 4303, section 3.4.3).

@@ -90,19 +90,21 @@ func readMessage(from io.Reader, hosts int) ([]byte, error) {
 		}
 		return nil
 	}
-	if err := read(1 + 4 + 1); err != nil {
+	const headLen = 1 + 4 + 1 // encryptMsg, length, version
+	if err := read(headLen); err != nil {
 		return msg.Bytes(), err
 	}
 	head := msg.Bytes()
 	length := int64(binary.BigEndian.Uint32(head[1:]))
+	maxLength := perStream + int64(hosts)*(membersPerHost*perMember+perReport)
 	switch {
 	case head[0] != encryptMsg || head[5] != encryptionVersion:
 		return head, reports.ErrKey
 	case length == 0:
 		return head, reports.ErrMalformed
-	case length > perStream+int64(hosts)*(membersPerHost*perMember+perReport):
+	case length > maxLength:
 		return head, errTooLong
 	}
-	err := read(length - 1)
+	err := read(length - 1) // the version has been read already
 	return msg.Bytes(), err
 }

@@ -19,7 +19,8 @@ func newTokenBucket(perSecond int) *tokenBucket {
 
 // spend takes n bytes, or as many as the overdraft allows.
 func (b *tokenBucket) spend(n int, now time.Time) {
-	b.limiter.ReserveN(now, max(min(n, int(b.limiter.TokensAt(now))), 0))
+	available := int(b.limiter.TokensAt(now))
+	b.limiter.ReserveN(now, max(min(n, available), 0))
 }
 
 // balance returns how many bytes may be sent without a debt.

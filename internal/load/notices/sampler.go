@@ -17,7 +17,8 @@ const (
 	// The times between two samples by the timer.
 	fastInterval = 20 * time.Millisecond
 	slowInterval = 500 * time.Millisecond
-	// demandLasts is longer than the time between two watches.
+	// demandLasts is how long a policy is assumed to read the queues after a watch or a notice. It is longer than the
+	// time between two watches.
 	demandLasts = 2 * time.Second
 	// On average, the pause after a sample is at least sampleBackoff times as long as the sample took.
 	sampleBackoff = 50
@@ -43,7 +44,8 @@ type counter struct {
 }
 
 // A sampler keeps the lengths of the queues up to date. They change twice with each request, which is too often to
-// wake the router, and nftables could not. So samples are taken when a connection begins or ends, and by a timer. A
+// wake the router, and nftables cannot wake it at all.
+// So samples are taken when a connection begins or ends, and by a timer. A
 // fast timer costs about 1 % of a core, so it is fast only if a policy reads queues that may move by themselves.
 //
 // The meters cannot use these samples. One that is taken when a connection begins misses the request that follows, and
@@ -135,8 +137,12 @@ func (s *sampler) survey() (changed bool) {
 
 // chargeSample postpones the next sample for the one that has just ended. The caller holds mu.
 func (s *sampler) chargeSample(began time.Duration) {
-	s.cost = min(time.Since(s.epoch)-began, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
-	s.earliest = max(s.earliest, began-fastInterval) + sampleBackoff*s.cost      // cheap samples may come in bursts
+	// The cost rises only gradually, since a sample also seems slow if the thread was preempted.
+	maxCost := 2*s.cost + fastInterval/sampleBackoff
+	s.cost = min(time.Since(s.epoch)-began, maxCost)
+	// The pause may begin in the past, so that cheap samples can come in bursts.
+	pauseStart := max(s.earliest, began-fastInterval)
+	s.earliest = pauseStart + sampleBackoff*s.cost
 }
 
 // demand records that a policy reads the queues. It does not block.
@@ -174,8 +180,8 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 	return changed
 }
 
-// readLengths also reports whether all queues follow their connections. A queue does while few connections are idle,
-// since it cannot grow much without new ones.
+// readLengths updates the lengths, and reports whether one has changed. followConns says that no queue can grow much
+// without new connections, because few of its connections are idle.
 func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 	clear(s.counts)
 	for _, q := range *s.queues.Load() {
@@ -188,7 +194,8 @@ func (s *sampler) readLengths(now time.Duration) (changed, followConns bool) {
 	for service, q := range *s.queues.Load() {
 		conns := int(q.conns.Load())
 		n := min(s.counts[service], conns) // nftables counts forged segments, too
-		fewAreIdle := conns-n <= n/4+2
+		idle := conns - n
+		fewAreIdle := idle <= n/4+2 // they could lengthen the queue by only about a quarter
 		followConns = followConns && q.load == nil && fewAreIdle
 		if q.load != nil {
 			n = q.load()

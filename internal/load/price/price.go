@@ -45,7 +45,8 @@ func (p Path) Price(hasDownloads bool) time.Duration {
 }
 
 // Downloads knows the services whose responses are downloads. The length of a typical response scatters, and is unknown
-// while few clients come. So that prices do not flap, downloads end only when it has long been below half of their limit.
+// while few clients come. So that prices do not flap, downloads end only when that length has stayed below half of
+// downloadBytes for downloadHold.
 //
 // The zero value is ready. Several goroutines may use it at once.
 type Downloads struct {

@@ -61,7 +61,7 @@ const urgentBurst = 2
 func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval time.Duration), send func(r *Report)) {
 	wake := time.NewTimer(0)
 	defer wake.Stop()
-	var lastSent, previous Report
+	var lastSent, lastPolled Report
 	var earliest time.Time // of the next poll
 	var refilled time.Time // when burst was last set to urgentBurst
 	burst := 0
@@ -98,11 +98,11 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			earliest = now.Add(minInterval)
 			// Poll less often while little changes, or a lightly loaded host would do little else.
 			pollInterval = min(2*pollInterval, period/2)
-			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {
+			if !slices.EqualFunc(next.Services, lastPolled.Services, isSmallChange) {
 				pollInterval = 0
 			}
 			pollInterval = max(pollInterval, minInterval)
-			previous = next
+			lastPolled = next
 			now = time.Now()
 			untilPoll := max(cadence.Wait(now, pollInterval), minInterval)
 			wake.Reset(min(due.Sub(now), untilPoll))

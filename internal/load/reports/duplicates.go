@@ -10,7 +10,8 @@ import "time"
 // half a minute by default. By then its peers have given up its connections.
 const duplicateTimeoutFactor = 6
 
-// idConflicts is what a table knows about other claims to a host's ID.
+// idConflicts is what a table knows about other claims to a host's ID. A host outlives a claim if it still reports
+// afterwards.
 type idConflicts struct {
 	established     bool      // the host has been through a hold-down at its address, in any incarnation
 	claimedAt       time.Time // of the first claim that the host has not outlived yet; zero if there is none
@@ -24,7 +25,7 @@ func (r *idConflicts) recordClaim(now time.Time) {
 	}
 }
 
-// recordReport records a report of the host itself. The margin allows for errors in the times of relayed ones.
+// recordReport records a report of the host itself. The margin allows for errors in the times of relayed reports.
 func (r *idConflicts) recordReport(now time.Time, margin time.Duration) {
 	if !r.claimedAt.IsZero() && age(r.claimedAt, now) >= margin {
 		r.claimedAt = time.Time{}

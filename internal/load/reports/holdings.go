@@ -33,7 +33,7 @@ func (t *Table) SetObjects(service string, objects []uint64) {
 		} else {
 			next[HashService(service)] = list
 		}
-		o.holdings = Holdings{hashObjects(next), next}
+		o.holdings = Holdings{Version: hashObjects(next), Objects: next}
 	})
 }
 
@@ -47,7 +47,7 @@ func hashObjects(objects map[ServiceID][]uint64) uint32 {
 		_ = binary.Write(h, binary.BigEndian, []uint64{uint64(id), uint64(len(objects[id]))})
 		_ = binary.Write(h, binary.BigEndian, objects[id])
 	}
-	return max(h.Sum32(), 1)
+	return max(h.Sum32(), 1) // 0 would mean that the host holds everything
 }
 
 // Holdings returns what this host holds, as the response to a peer that fetches it.

@@ -27,10 +27,10 @@ const (
 )
 
 // RecordIgnored is called by a [Transport] that ignores a report from an address; see [IgnoredHost] for the
-// reasons. It logs each host once, however long that goes on sending. While 64 hosts are remembered, further
+// reasons. It logs each host once, even if the host keeps sending. While 64 hosts are remembered, further
 // ones are neither recorded nor logged.
 func (t *Table) RecordIgnored(addr netip.Addr, reason error, now time.Time, log *slog.Logger) {
-	if t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now}) {
+	if t.storeIgnored(IgnoredHost{Addr: addr.Unmap(), Reason: reason, lastSeen: now}) {
 		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", reason)
 	}
 }

@@ -14,6 +14,9 @@ import (
 // tagLen is the length of a message's tag, in bytes.
 const tagLen = 16
 
+// sendKey is the index of the key that tags outgoing messages.
+const sendKey = 0
+
 // A Keyring tags reports with one key and accepts several. It is immutable, and several goroutines may use
 // it. Make it with [NewKeyring].
 //
@@ -23,7 +26,7 @@ const tagLen = 16
 type Keyring struct {
 	secrets [][]byte
 	// ids are one-byte hashes of the keys. A message names its key by one, which saves trying the others, and tells
-	// a host with another key from a damaged message. Two keys may have the same.
+	// a host with another key from a damaged message. Two keys may have the same ID.
 	ids  []uint8
 	macs []*sync.Pool // of *mac; making one costs several times as much as a tag
 }
@@ -67,13 +70,13 @@ func (k *Keyring) Signers() []clusterkey.Signer { return clusterkey.Signers(k.se
 
 // Accepts reports whether a host with this keyring accepts what a host with the sender's keyring sends.
 func (k *Keyring) Accepts(sender *Keyring) bool {
-	return slices.ContainsFunc(k.secrets, func(secret []byte) bool { return hmac.Equal(secret, sender.secrets[0]) })
+	return slices.ContainsFunc(k.secrets, func(secret []byte) bool { return hmac.Equal(secret, sender.secrets[sendKey]) })
 }
 
 // sendID returns the ID of the key to tag with.
-func (k *Keyring) sendID() uint8 { return k.ids[0] }
+func (k *Keyring) sendID() uint8 { return k.ids[sendKey] }
 
-// appendTag appends the tag of message to b. key is an index; messages are sent with key 0.
+// appendTag appends the tag of message to b. key is an index into the keyring.
 func (k *Keyring) appendTag(b []byte, key int, message []byte) []byte {
 	m := k.macs[key].Get().(*mac)
 	defer k.macs[key].Put(m)

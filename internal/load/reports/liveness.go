@@ -9,9 +9,9 @@ import (
 // recently they reported. It keeps a bad network from emptying the cluster: a silent host is excluded only
 // while most hosts report.
 type livenessCounts struct {
-	up       int // up recently
-	stale    int // but not yet down
-	heldDown int // in hold-down
+	up       int // have reported recently
+	stale    int // are silent, but not yet down
+	heldDown int // are in their hold-down
 }
 
 // inPanic reports whether so many hosts are stale that the network must be the cause (Envoy's panic mode).
@@ -118,22 +118,27 @@ func (t *Table) serviceState(c livenessCounts, rec *record, now time.Time) State
 	case liveness == Joining && c.isEmpty(), liveness == Up:
 		return reported
 	case liveness == Joining:
-		return max(reported, Joining)
+		return max(reported, Joining) // a host that drains stays Draining
 	case liveness == Down && c.isEmpty() && c.heldDown == 0 && reported == Up:
 		return Stale
 	}
 	return liveness
 }
 
+// ordinaryState returns the state that a host has while another one is up, so that it is not the last resort.
+func (t *Table) ordinaryState(rec *record, now time.Time) State {
+	return t.serviceState(livenessCounts{up: 1}, rec, now)
+}
+
 // overallState returns a host's overall state: the best that it has in any service.
 func (t *Table) overallState(rec *record, byService map[ServiceID]livenessCounts, now time.Time) State {
-	const none = Down + 1
+	const none = Down + 1 // the states are ordered from best to worst
 	state := none
 	for i := range rec.report.Services {
 		state = min(state, t.serviceState(byService[rec.report.Services[i].ID], rec, now))
 	}
 	if state == none {
-		return t.serviceState(livenessCounts{up: 1}, rec, now)
+		return t.ordinaryState(rec, now)
 	}
 	return state
 }

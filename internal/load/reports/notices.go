@@ -67,7 +67,7 @@ type Notices struct {
 	seq         uint64
 	burstFullAt time.Duration // when Notify has its whole burst again
 	out         []Message
-	buf         []byte // of out
+	buf         []byte // holds the Data of the messages in out
 	stats       NoticeStats
 }
 
@@ -95,8 +95,11 @@ func NewNotices(cfg NoticesConfig) *Notices {
 		cfg.Now = time.Now
 	}
 	n := &Notices{
-		cfg: cfg, self: HashHost(cfg.ID), epoch: cfg.Now().Add(-time.Hour), // so that 0 is long ago
-		watching: map[ServiceID]*watchList{}, published: map[ServiceID]*publication{},
+		cfg:       cfg,
+		self:      HashHost(cfg.ID),
+		epoch:     cfg.Now().Add(-time.Hour), // so that 0 is long ago
+		watching:  map[ServiceID]*watchList{},
+		published: map[ServiceID]*publication{},
 	}
 	n.keys.Store(cfg.Keys)
 	return n
@@ -104,12 +107,15 @@ func NewNotices(cfg NoticesConfig) *Notices {
 
 func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }
 
-// renewInterval is the time between two watches, and lease how long each is valid. So one may be lost.
+// renewInterval is the time between two watches, and lease how long each is valid. A lease outlasts the loss of one watch.
 func (n *Notices) renewInterval() time.Duration { return 2 * n.cfg.Period }
 func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
 
+// noticesPerPeriod limits the notices that a watcher gets about a service, apart from a burst.
+const noticesPerPeriod = 250
+
 // notifyInterval is the shortest average time between two reads of this host's counts.
-func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
+func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / noticesPerPeriod }
 
 // SetKeys replaces the keyring; see Keyring.
 func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(k) }

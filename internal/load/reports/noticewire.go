@@ -30,7 +30,7 @@ const (
 	kindNotice = 1
 )
 
-// A notice is a watch or a notice, decoded.
+// A notice is a decoded message of either kind. A watch leaves seq and the counts at 0.
 type notice struct {
 	kind                        uint8
 	from, to                    HostHash
@@ -51,7 +51,7 @@ func (m *notice) appendTo(b []byte, keys *Keyring) []byte {
 	}
 	b = binary.BigEndian.AppendUint32(b, m.conns)
 	b = binary.BigEndian.AppendUint32(b, m.waiting)
-	return keys.appendTag(b, 0, b[start:])
+	return keys.appendTag(b, sendKey, b[start:])
 }
 
 // parseNotice decodes a message. Its errors are those of ParseReport.

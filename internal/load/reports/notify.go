@@ -38,13 +38,15 @@ func (p *publication) update() (hasMoved bool) {
 	return hasMoved
 }
 
+// keptLeases is for how many leases an expired watcher is kept, to recognize replays of its watches. A later replay only
+// causes unwanted notices.
+const keptLeases = 20
+
 // receiveWatch records a watch, and returns the counter for the outcome.
 func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	p := n.published[m.service]
 	now := n.now()
-	// Expired watchers are kept for a while, to recognize replays. A later replay only causes unwanted
-	// notices.
-	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
+	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+keptLeases*n.lease() })
 	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), isNew: true}
 	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
 	if i < 0 {
@@ -74,7 +76,9 @@ func (n *Notices) Notify() (wait time.Duration) {
 	defer n.mu.Unlock()
 	now := n.now()
 	watched := false
-	wait = n.burstFullAt - now - (noticeBurst-1)*n.notifyInterval()
+	// Each call uses up a part of the burst, which takes one notifyInterval to come back.
+	untilBurstFull := n.burstFullAt - now
+	wait = untilBurstFull - (noticeBurst-1)*n.notifyInterval()
 	if wait > 0 {
 		return wait
 	}

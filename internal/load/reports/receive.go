@@ -59,8 +59,9 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	}
 	was := rec.state
 	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))+t.delay
-	isMajor := isLate || isLargeChange(&rec.report, r) ||
-		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
+	holdingsChanged := r.HoldingsVersion != rec.report.HoldingsVersion
+	takeoversChanged := !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
+	isMajor := isLate || isLargeChange(&rec.report, r) || holdingsChanged || takeoversChanged
 	rec.countMissed(&r, isLate)
 	if isLate {
 		rec.onTimeSince = now
@@ -79,7 +80,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	rec.reportCount = min(rec.reportCount+1, holdDownReports)
 	rec.timeouts = t.timeoutsFor(rec)
 	rec.conflicts.established = rec.conflicts.established || !rec.timeouts.inHoldDown
-	rec.state = t.serviceState(livenessCounts{up: 1}, rec, now)
+	rec.state = t.ordinaryState(rec, now)
 	for _, s := range r.Services {
 		t.recordLive(rec, s.ID)
 	}
@@ -87,8 +88,8 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	return nil
 }
 
-// countMissed counts the reports that were lost before the next one. Their numbers tell, so a stalled router loses none.
-// A gap counts only if next is late, since a relay drops a report when it has a newer one.
+// countMissed counts the reports that were lost before next. It goes by gaps in Seq, so a stalled router's silence is
+// no loss. A gap counts only if next is late, since a relay drops a report when it has a newer one.
 func (r *record) countMissed(next *Report, isLate bool) {
 	var missed uint64
 	if isLate && next.Incarnation == r.report.Incarnation && r.report.Seq > 0 {
@@ -115,11 +116,12 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 	if old != nil {
 		refusal = t.checkSuccessor(old, r, now, verified)
 	}
+	// A conflict and a full table come first, since no verification could change them.
 	switch {
-	case errors.Is(refusal, ErrConflict): // no verification could change that
+	case errors.Is(refusal, ErrConflict):
 		old.conflicts.recordClaim(now)
 		return refusal
-	case old == nil && !t.hasRoomFor(r, now): // nor that
+	case old == nil && !t.hasRoomFor(r, now):
 		return fmt.Errorf("%w: a cluster can have %d peers; split it into smaller ones", ErrFull, t.cfg.MaxHosts)
 	case t.cfg.Verify != nil && !verified && old.needsVerification(r):
 		if !t.cfg.Verify(*r, now) {
@@ -145,6 +147,7 @@ func (t *Table) hasRoomFor(r *Report, now time.Time) bool {
 
 // checkOwnID returns why a report with this host's own ID is refused. made is when it was made.
 func (l *localHost) checkOwnID(r *Report, made time.Time) error {
+	// By default, an incarnation is the time at which it began.
 	mayBePredecessor := r.Node == l.node || made.UnixNano() < int64(l.incarnation)
 	switch {
 	case r.Incarnation == l.incarnation:
@@ -250,5 +253,6 @@ func (t *Table) timeoutsFor(rec *record) timeouts {
 // table's. It is limited, so that a host is down before it is forgotten.
 func (t *Table) timeoutFactor(rec *record) float64 {
 	maxFactor := float64(t.cfg.forgetAfter) / float64(t.cfg.downAfter)
-	return min(max(float64(rec.report.Period)/float64(t.cfg.Period), 1), maxFactor)
+	periodRatio := float64(rec.report.Period) / float64(t.cfg.Period)
+	return min(max(periodRatio, 1), maxFactor)
 }

@@ -39,7 +39,7 @@ type Report struct {
 	Frontends []netip.Addr
 	// Takeovers lists the unreachable hosts whose addresses this one has taken over: at most 8.
 	Takeovers []HostHash
-	// Handovers counts the takeovers of this incarnation. So a peer that has missed reports knows whether it has missed one.
+	// Handovers counts the takeovers of this incarnation. It tells a peer whether lost reports contained a takeover.
 	Handovers uint32
 	// NoTakeover says that the host must not or cannot take over others' addresses.
 	NoTakeover bool
@@ -222,7 +222,8 @@ func (r *Report) validate() error {
 		}
 	}
 	for i := range r.Services {
-		if id := r.Services[i].ID; r.service(id) != &r.Services[i] {
+		id := r.Services[i].ID
+		if first := r.service(id); first != &r.Services[i] {
 			return fmt.Errorf("loadinfo: Services: %#x appears twice", uint32(id))
 		}
 	}
@@ -242,7 +243,7 @@ func (r *Report) validateFrontends() error {
 	if room < 0 {
 		return fmt.Errorf("loadinfo: Frontends: %d services and %d addresses do not fit in a report: use fewer of either", len(r.Services), len(r.Frontends))
 	}
-	length := 0
+	addrCount := 0
 	for i := range r.Services {
 		list := r.Services[i].Frontends
 		if len(list) > MaxFrontends {
@@ -253,12 +254,14 @@ func (r *Report) validateFrontends() error {
 				return fmt.Errorf("loadinfo: Frontends: %v is not in Report.Frontends", a)
 			}
 		}
-		length += 1 + len(list)
+		addrCount += len(list)
 	}
-	const fieldHeads = 3 * 2
-	if length > len(r.Services) && length+fieldHeads > room {
+	length := len(r.Services) + addrCount // a count for each service, and an index for each address
+
+	const fieldHeads = 3 * 2 // the list takes up to three fields, each with a type and a length
+	if addrCount > 0 && length+fieldHeads > room {
 		return fmt.Errorf("loadinfo: Frontends: %d services with %d addresses in all do not fit in a report: use fewer of either",
-			len(r.Services), length-len(r.Services))
+			len(r.Services), addrCount)
 	}
 	return nil
 }

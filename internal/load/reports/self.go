@@ -140,20 +140,27 @@ func (s Self) build() (localHost, error) {
 	return l, r.validate()
 }
 
-func (s LocalService) build(host uint16) (localService, error) {
+func (s LocalService) build(hostWeight uint16) (localService, error) {
 	l := localService{
-		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
-		slow: s.Slow, unchecked: s.Unchecked, full: s.Full, bridged: s.Bridged, frontends: slices.Clone(s.Frontends),
+		name:      s.Name,
+		id:        HashService(s.Name),
+		conns:     s.Conns,
+		healthy:   !s.Unhealthy,
+		slow:      s.Slow,
+		unchecked: s.Unchecked,
+		full:      s.Full,
+		bridged:   s.Bridged,
+		frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
 		return l, fmt.Errorf("loadinfo: Self.Services: a service without a name")
 	}
 	var err error
-	if l.weight, err = weightOr(s.Weight, host); err != nil {
+	if l.weight, err = weightOr(s.Weight, hostWeight); err != nil {
 		return l, fmt.Errorf("loadinfo: weight of service %q: %w", s.Name, err)
 	}
-	if host == 0 {
-		l.weight = 0 // applies to all services
+	if hostWeight == 0 {
+		l.weight = 0 // a host without weight gets no connections of any service
 	}
 	return l, nil
 }

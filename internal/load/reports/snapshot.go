@@ -33,15 +33,15 @@ func (t *Table) Snapshots(services []string, now time.Time) (snapshots []*lb.Sna
 func (t *Table) snapshot(service string, now time.Time) *lb.Snapshot {
 	id := HashService(service)
 	t.trackService(id, service)
-	t.services[id] = trackedService{service, now}
+	t.services[id] = trackedService{name: service, lastSnapshot: now}
 	t.self.updateUptimes(now)
 	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(t.sorted)+1)}
-	local, pending := t.self.host(id, now)
+	local, mustAddLocal := t.self.host(id, now)
 	counts := t.countLiveness(id, now)
 	for _, rec := range t.sorted {
-		if pending && local.ID < rec.report.ID {
+		if mustAddLocal && local.ID < rec.report.ID {
 			s.Hosts = append(s.Hosts, local)
-			pending = false
+			mustAddLocal = false
 		}
 		reported := rec.report.service(id)
 		if reported == nil {
@@ -53,7 +53,7 @@ func (t *Table) snapshot(service string, now time.Time) *lb.Snapshot {
 			s.Hosts = append(s.Hosts, t.peerHost(rec, reported, lb.Stale, now))
 		}
 	}
-	if pending {
+	if mustAddLocal {
 		s.Hosts = append(s.Hosts, local)
 	}
 	return s
@@ -105,7 +105,7 @@ func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now t
 }
 
 // uptime returns how long the host has been accepting connections, by its own report. If the host was down in
-// this table, it is no longer than the time since it came back.
+// this table, the result is no longer than the time since it came back.
 func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
 	since := reported.Uptime
 	if since > 0 {
@@ -154,7 +154,7 @@ type Member struct {
 	OnTimeFor time.Duration
 	// Missed counts the host's reports that were lost on their way here.
 	Missed uint64
-	// HeardBadly says that many were lost shortly before the last one. The silence since then does not count.
+	// HeardBadly says that many reports were lost shortly before the last one. The silence since then does not count.
 	HeardBadly bool
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration

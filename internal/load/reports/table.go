@@ -127,7 +127,7 @@ type record struct {
 	holdings     Holdings // as last fetched from the host
 	conflicts    idConflicts
 	missed       uint64        // how many of its reports were lost
-	reception    loss.Detector // says whether many of the latest were
+	reception    loss.Detector // says whether many of its latest reports were lost
 }
 
 // A liveCounter counts the connections that this process has redirected to a host for a service.
@@ -192,7 +192,7 @@ func (t *Table) recordLive(rec *record, id ServiceID) {
 		return
 	}
 	if live := t.cfg.Live(rec.report.ID, s.name); live != (lb.Gauge{}) {
-		rec.live[id] = liveCounter{live, live.Load()}
+		rec.live[id] = liveCounter{gauge: live, atReport: live.Load()}
 	}
 }
 
@@ -237,10 +237,10 @@ func (t *Table) tick(now time.Time) {
 	t.forgetServices(now)
 	t.self.updateUptimes(now)
 	changed := false
-	pools := t.byService(now)
+	byService := t.byService(now)
 	var old []string
 	for _, rec := range t.sorted {
-		state := t.overallState(rec, pools, now)
+		state := t.overallState(rec, byService, now)
 		changed = changed || state != rec.state
 		rec.state = state
 		if age(rec.lastReport, now) >= t.cfg.forgetAfter {
@@ -272,7 +272,7 @@ type subscriber struct {
 }
 
 func (t *Table) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
-	s := subscriber{make(chan struct{}, 1), onlyMajor}
+	s := subscriber{changes: make(chan struct{}, 1), onlyMajor: onlyMajor}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.subscribers = append(t.subscribers, s)

@@ -35,6 +35,10 @@ type watchedPeer struct {
 // minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
 const minWatched = 8
 
+// watchedPerHostLoad is how many peers a host watches for each average host's load that it redirects. Any host
+// redirects two such loads now and then, so minWatched covers two.
+const watchedPerHostLoad = minWatched / 2
+
 // Attach chooses which peers to watch for a service. It sets the snapshot's Watch, the Notice of those peers, and
 // Waiting. Call it once the hosts' flags and prices are final, before a policy gets the snapshot. It sends nothing.
 //
@@ -56,7 +60,7 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 		return cmp.Or(cmp.Compare(a.Price, b.Price), cmp.Compare(a.rank, b.rank))
 	})
 	meanConns := conns / float64(max(len(peers), 1))
-	hostsWorth := float64(redirected) / (meanConns + 1)
+	redirectedHostLoads := float64(redirected) / (meanConns + 1)
 
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -66,8 +70,9 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 		return
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
-	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
-	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // any host redirects two hosts' worth now and then
+	renewals := float64(now-l.sizedAt) / float64(n.renewInterval())
+	decayed := l.size * math.Exp2(-renewals)
+	wanted := max(watchedPerHostLoad*redirectedHostLoads, decayed, minWatched)
 	l.size = min(wanted, float64(max(len(peers), minWatched)))
 	l.sizedAt = now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)

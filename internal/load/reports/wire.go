@@ -26,6 +26,8 @@ import (
 //	    fields: type, length, value
 //	    tag: HMAC-SHA256 of all before it, cut to 16 bytes
 //
+// A quantity is an unsigned floating-point number of 2 bytes. A share is a fraction from 0 to 1, also of 2 bytes.
+//
 // Inside a transport that authenticates by itself, a report has no tag, and its key ID is 0.
 //
 // A reader skips fields of types that it does not know, so a later release may add some
@@ -59,7 +61,7 @@ const (
 	fieldWaits            = 17 // entries of waitLen bytes, in the order of the services
 )
 
-// The indexes of addresses that a host lacks.
+// In fieldServiceFrontends, these values take the place of an index if the host does not have the address at present.
 const (
 	absent4 = 0xfe
 	absent6 = 0xff
@@ -67,25 +69,28 @@ const (
 
 // The flags of a service.
 const (
-	flagHealthy = 1 << iota
-	flagFull
-	flagSlow
+	flagHealthy   = 1 << 0
+	flagFull      = 1 << 1
+	flagSlow      = 1 << 2
+	flagBridged   = 1 << 5
+	flagUnchecked = 1 << 6
 
-	ejectionShift, ejectionMask = iota, 3 // ConnStats.Ejection takes the next two bits
-
-	flagBridged   = 1 << (ejectionShift + 2)
-	flagUnchecked = flagBridged << 1
+	// Bits 3 and 4 hold ConnStats.Ejection.
+	ejectionShift = 3
+	ejectionMask  = 0b11
 )
+
+// maxResponseBytes limits a decoded ConnStats.ResponseBytes. It fits a uint32, and is encoded again without rounding.
+const maxResponseBytes = 1 << 31
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
 const connStatsLen = 2 + 2
 
-// waitLen is the length of a service's Rate and MeanWait, in bytes: two quantities, connections in rateSeconds and
-// microseconds.
-const (
-	waitLen     = 2 + 2
-	rateSeconds = 1000
-)
+// waitLen is the length of a service's Rate and MeanWait, in bytes. Each is a quantity. MeanWait is in microseconds.
+const waitLen = 2 + 2
+
+// A Rate is sent as the number of connections in rateSeconds, so that a low rate is not rounded to 0.
+const rateSeconds = 1000
 
 // serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
 // flags.
@@ -120,7 +125,7 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	if err != nil {
 		return b, err
 	}
-	return keys.appendTag(b, 0, b[start:]), nil
+	return keys.appendTag(b, sendKey, b[start:]), nil
 }
 
 // AppendUntagged is Append without the tag, for a [Transport] that authenticates all its messages by itself.
@@ -132,7 +137,8 @@ func (r *Report) appendBody(b []byte, keyID uint8, tagBytes int) ([]byte, error)
 		return b, err
 	}
 	start := len(b)
-	b = append(b, magic, version, keyID, byte(r.State), 0, 0)
+	b = append(b, magic, version, keyID, byte(r.State))
+	b = append(b, 0, 0) // the length, which is set below
 	if r.Final {
 		b[start+3] |= finalBit
 	}
@@ -166,7 +172,7 @@ func (r *Report) appendFields(b []byte) []byte {
 		b = appendField(b, fieldNamed, appendNamed(nil, r.NamedResources))
 	}
 	if r.Node.IsValid() {
-		node := append(r.Node.Addr().Unmap().AsSlice(), byte(r.Node.Port()>>8), byte(r.Node.Port()))
+		node := binary.BigEndian.AppendUint16(r.Node.Addr().Unmap().AsSlice(), r.Node.Port())
 		b = appendField(b, fieldNode, node)
 	}
 	if r.HoldingsVersion != 0 {
@@ -182,7 +188,9 @@ func (r *Report) appendFields(b []byte) []byte {
 	for _, id := range r.Takeovers {
 		hosts = binary.BigEndian.AppendUint32(hosts, uint32(id))
 	}
-	return r.appendServiceFrontends(r.appendFrontends(appendList(b, fieldTakeovers, hosts, 4)))
+	b = appendList(b, fieldTakeovers, hosts, 4)
+	b = r.appendFrontends(b)
+	return r.appendServiceFrontends(b)
 }
 
 // appendConnStats appends the services' ConnStats, if any are known.
@@ -208,7 +216,7 @@ func (r *Report) parseConnStats(v []byte) bool {
 		c := &r.Services[i].ConnStats
 		w := v[i*connStatsLen:]
 		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
-		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
+		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), maxResponseBytes))
 	}
 	return true
 }
@@ -241,6 +249,11 @@ func (r *Report) parseWaits(v []byte) bool {
 
 // appendServiceFrontends appends the services' addresses, if any has some.
 func (r *Report) appendServiceFrontends(b []byte) []byte {
+	hasFrontends := func(s ServiceReport) bool { return len(s.Frontends) > 0 }
+	if !slices.ContainsFunc(r.Services, hasFrontends) {
+		return b
+	}
+	// The indexes refer to the order in which appendFrontends writes the addresses: IPv4 before IPv6.
 	onWire := slices.Clone(r.Frontends)
 	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
 	var list []byte
@@ -256,9 +269,6 @@ func (r *Report) appendServiceFrontends(b []byte) []byte {
 				list = append(list, byte(slices.Index(onWire, a)))
 			}
 		}
-	}
-	if len(list) == len(r.Services) {
-		return b
 	}
 	return appendList(b, fieldServiceFrontends, list, 1)
 }
@@ -307,7 +317,7 @@ func appendService(b []byte, s ServiceReport) []byte {
 	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
 	b = binary.BigEndian.AppendUint32(b, s.Conns)
 	b = binary.BigEndian.AppendUint16(b, s.Weight)
-	flags := s.ConnStats.Ejection & ejectionMask << ejectionShift
+	flags := (s.ConnStats.Ejection & ejectionMask) << ejectionShift
 	if s.Healthy {
 		flags |= flagHealthy
 	}
@@ -332,7 +342,7 @@ func appendField(b []byte, kind byte, value []byte) []byte {
 
 // appendList appends a list of items of the given size, in as many fields as necessary.
 func appendList(b []byte, kind byte, list []byte, size int) []byte {
-	room := 255 / size * size
+	room := math.MaxUint8 / size * size // a field holds only whole items
 	for len(list) > 0 {
 		n := min(room, len(list))
 		b = appendField(b, kind, list[:n])
@@ -381,7 +391,7 @@ func claimedNode(b []byte) netip.Addr {
 	if checkFrame(b, tagLen) != nil {
 		return netip.Addr{}
 	}
-	r, _ := parseBody(b[:len(b)-tagLen]) // what it has read before an error will do
+	r, _ := parseBody(b[:len(b)-tagLen]) // after an error, r still has the fields that came before it
 	return r.Node.Addr()
 }
 
@@ -407,6 +417,7 @@ func parseBody(body []byte) (r Report, err error) {
 }
 
 func (r *Report) parseFields(b []byte) error {
+	// These lists have an entry for each service, so they are collected first, and parsed once all services are known.
 	var uptimes, frontends, connStats, waits []byte
 	for len(b) > 0 {
 		if len(b) < 2 || len(b) < 2+int(b[1]) {
@@ -414,9 +425,6 @@ func (r *Report) parseFields(b []byte) error {
 		}
 		kind := b[0]
 		value := b[2 : 2+int(b[1])]
-		if !r.parseField(kind, value) {
-			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
-		}
 		switch kind {
 		case fieldUptime:
 			uptimes = append(uptimes, value...)
@@ -426,6 +434,10 @@ func (r *Report) parseFields(b []byte) error {
 			waits = append(waits, value...)
 		case fieldServiceFrontends:
 			frontends = append(frontends, value...)
+		default:
+			if !r.parseField(kind, value) {
+				return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
+			}
 		}
 		b = b[2+len(value):]
 	}
@@ -559,16 +571,17 @@ func parseAddr(v []byte) (netip.Addr, bool) {
 
 func (r *Report) parseServices(v []byte) bool {
 	for ; len(v) >= serviceLen; v = v[serviceLen:] {
+		flags := v[10]
 		r.Services = append(r.Services, ServiceReport{
 			ID:        ServiceID(binary.BigEndian.Uint32(v)),
 			Conns:     binary.BigEndian.Uint32(v[4:]),
 			Weight:    binary.BigEndian.Uint16(v[8:]),
-			Healthy:   v[10]&flagHealthy != 0,
-			ConnStats: ConnStats{Ejection: v[10] >> ejectionShift & ejectionMask},
-			Slow:      v[10]&flagSlow != 0,
-			Unchecked: v[10]&flagUnchecked != 0,
-			Full:      v[10]&flagFull != 0,
-			Bridged:   v[10]&flagBridged != 0,
+			Healthy:   flags&flagHealthy != 0,
+			ConnStats: ConnStats{Ejection: (flags >> ejectionShift) & ejectionMask},
+			Slow:      flags&flagSlow != 0,
+			Unchecked: flags&flagUnchecked != 0,
+			Full:      flags&flagFull != 0,
+			Bridged:   flags&flagBridged != 0,
 		})
 	}
 	return len(v) == 0
@@ -590,13 +603,13 @@ func (r *Report) parseUptimes(v []byte) bool {
 
 func (r *Report) parseNamed(v []byte) bool {
 	for len(v) > 0 {
-		name := 1 + int(v[0])
-		if len(v) < name+namedLen {
+		nameEnd := 1 + int(v[0])
+		if len(v) < nameEnd+namedLen {
 			return false
 		}
-		x := v[name:]
+		x := v[nameEnd:]
 		r.NamedResources = append(r.NamedResources, lb.NamedResource{
-			Name:     string(v[1:name]),
+			Name:     string(v[1:nameEnd]),
 			Used:     decodeShare(binary.BigEndian.Uint16(x)),
 			Capacity: decodeQuantity(binary.BigEndian.Uint16(x[2:])),
 			Age:      decodeTime(binary.BigEndian.Uint16(x[4:]), time.Millisecond),
@@ -628,24 +641,29 @@ func decodeShare(n uint16) float32 {
 
 // A quantity is encoded in 16 bits: 5 for the exponent, 11 for the mantissa. It is exact up
 // to 2047, has an error of at most 1 in 2000 up to 4e12, and is limited to that.
-const mantissaBits = 11
+const (
+	mantissaBits = 11
+	maxExponent  = 31
+)
 
 func encodeQuantity(x uint64) uint16 {
 	exp := max(bits.Len64(x)-mantissaBits, 0)
 	if exp > 0 {
-		x += 1 << (exp - 1)
+		x += 1 << (exp - 1)                    // round to the nearest
 		if bits.Len64(x)-mantissaBits != exp { // rounding reached a power of two
 			exp++
 		}
 	}
-	if exp >= 32 {
+	if exp > maxExponent {
 		return math.MaxUint16
 	}
 	return uint16(exp<<mantissaBits) | uint16(x>>exp)
 }
 
 func decodeQuantity(n uint16) uint64 {
-	return uint64(n&(1<<mantissaBits-1)) << (n >> mantissaBits)
+	mantissa := uint64(n) % (1 << mantissaBits)
+	exp := n >> mantissaBits
+	return mantissa << exp
 }
 
 // encodeTime encodes a duration in units. Only 0 is encoded as 0.

@@ -19,7 +19,7 @@ func ParsePeer(text string, port uint16) (addr netip.AddrPort, name string, err 
 		return addr, name, nil
 	}
 	addr, err = netip.ParseAddrPort(text)
-	if a, short := netip.ParseAddr(text); short == nil {
+	if a, addrErr := netip.ParseAddr(text); addrErr == nil {
 		addr = netip.AddrPortFrom(a, port)
 		err = nil
 	}
@@ -62,8 +62,11 @@ func BroadcastOf(addr netip.Addr) netip.Addr {
 const lookupTimeout = 2 * time.Second
 
 // ChooseAddr returns the first of this host's addresses that has the family of a peer. Names are looked up if no peer
-// is given by its address. While nothing is known about the peers, only IPv4 will do, and with names only on a host
-// without IPv6: a booting host often has its first address long before the other one and its name server.
+// is given by its address.
+//
+// While no peer's address is known, ChooseAddr accepts only IPv4. If there are names and none resolves, it also refuses
+// to choose between two families. The reason is that a booting host often has its first address long before it has
+// the second one, or a name server.
 func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
 	var theirs []netip.Addr
 	var names []string

@@ -54,7 +54,8 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 			if ctx.Err() == context.Canceled {
 				return
 			}
-			switch was := c.store(name, addrs, err); {
+			was := c.store(name, addrs, err)
+			switch {
 			case err != nil && !was.failing:
 				log.Warn("a name in peers does not resolve: it keeps its last addresses, and will be tried again",
 					"event", "name-unresolved", "name", name, "addrs", was.addrs, "err", err)
@@ -83,7 +84,7 @@ func (c *Cache) store(name string, found []netip.Addr, err error) (was entry) {
 	}
 	was = c.names[name]
 	if err != nil {
-		c.names[name] = entry{was.addrs, true}
+		c.names[name] = entry{addrs: was.addrs, failing: true}
 		return was
 	}
 	var addrs []netip.Addr
@@ -113,9 +114,12 @@ func (c *Cache) Retain(names []string) {
 // no name, since its last label is a number.
 func IsName(name string) bool {
 	const digits, others = "0123456789", "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ-_"
+	const maxLabelLen = 63
+	const maxNameLen = 254 // with a final dot
 	labels := strings.Split(strings.TrimSuffix(name, "."), ".")
 	isInvalid := func(label string) bool {
-		return label == "" || len(label) > 63 || strings.Trim(label, digits+others) != ""
+		return label == "" || len(label) > maxLabelLen || strings.Trim(label, digits+others) != ""
 	}
-	return len(name) <= 254 && !slices.ContainsFunc(labels, isInvalid) && strings.Trim(labels[len(labels)-1], digits) != ""
+	endsInNumber := strings.Trim(labels[len(labels)-1], digits) == ""
+	return len(name) <= maxNameLen && !slices.ContainsFunc(labels, isInvalid) && !endsInNumber
 }
