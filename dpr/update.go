@@ -21,10 +21,11 @@ import (
 type roster struct {
 	mu     sync.Mutex
 	offers map[string]offer // by service
-	// wanted is what follows from offers and modes, and peers the same with IDs. The devices have them if isApplied is set.
-	wanted, peers []Peer
-	isApplied     bool
-	devices       peerDevices // nil unless a Router runs
+
+	wanted    []Peer      // the peers as computed from offers and modes, without IDs
+	peers     []Peer      // a copy of wanted, with the IDs that the engine has assigned
+	isApplied bool        // the devices need not be told the peers again
+	devices   peerDevices // nil unless a Router runs
 	// modes says by name how the devices reach each peer, and is NoPath for one that they do not reach. It lacks the
 	// peers that they have not been asked about.
 	modes map[string]ForwardingMode
@@ -52,10 +53,14 @@ type peerDevices interface {
 //
 // Give each host an ID, a Weight, its Addr and Frontends, and the result of [Engine.Live].
 // This host is the one with the flag lb.Local.
-// All others are peers, and flows that were dialled at their Frontends are served here. A peer gets a flow only if
-// this host's Frontends have the address that was dialled, and the peer's are empty or have a counterpart;
-// see lb.Host.Frontends. A host that is in no service's snapshot any more is gone, and the
-// clients of its flows are reset. To merely keep new flows away from a host, give it a flag.
+// All others are peers, and flows that were dialled at their Frontends are served here.
+//
+// A flow is redirected only if the dialled address is among this host's Frontends, and the peer has a counterpart of
+// it: the address of the same family at the same position in the peer's Frontends. A peer without Frontends is taken to
+// serve every address.
+//
+// A host that is in no service's snapshot any more is gone, and the
+// clients of its flows are reset. To merely keep new flows away from a host, give it a flag such as lb.Unhealthy.
 //
 // If the peers have changed, Update waits until the devices of a running [Router] know them.
 //
@@ -80,14 +85,14 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 		return err
 	}
 	offers := map[string]offer{service: {snapshot: *hosts, taken: now}}
-	former := r.offers[service].obstacle
+	oldObstacle := r.offers[service].obstacle
 	if err := e.applyOffers(services, offers); err != nil {
 		return err
 	}
-	applied := r.offers[service]
+	applied := offers[service]
 	applied.obstacle = e.findObstacle(r.flagUnreached(*hosts), frontendsByService(services)[service])
 	r.offers[service] = applied
-	if applied.obstacle != "" && applied.obstacle != former {
+	if applied.obstacle != "" && applied.obstacle != oldObstacle {
 		r.unreported = errors.Join(r.unreported, fmt.Errorf("dpr: service %q can redirect nothing, since %s", service, applied.obstacle))
 	}
 	if r.unreported == nil {
@@ -111,15 +116,19 @@ func (w *Warning) Error() string { return w.Err.Error() }
 func (w *Warning) Unwrap() error { return w.Err }
 
 // findObstacle says why none of a snapshot's peers can get a flow that was dialled at the frontends, or returns "".
-// Being alone is no mistake, and neither is a peer with a flag.
+// Only available peers count, and to have none is no mistake.
 func (e *Engine) findObstacle(s *lb.Snapshot, frontends []netip.Addr) string {
-	peers := slices.DeleteFunc(slices.Clone(s.Hosts), func(h lb.Host) bool { return h.Flags != 0 })
+	isLocalOrUnavailable := func(h lb.Host) bool { return h.Flags != 0 }
+	peers := slices.DeleteFunc(slices.Clone(s.Hosts), isLocalOrUnavailable)
 	if len(peers) == 0 {
 		return ""
 	}
 	peers = slices.DeleteFunc(peers, func(h lb.Host) bool { return h.Weight == 0 })
 	unserved := e.listUnserved(s, frontends)
-	servesAny := func(h lb.Host) bool { return len(unserved[h.ID]) < len(frontends) }
+	servesAny := func(h lb.Host) bool {
+		servedCount := len(frontends) - len(unserved[h.ID])
+		return servedCount > 0
+	}
 	isFrontend := func(a netip.Addr) bool { return slices.Contains(frontends, a) }
 	switch self := s.Self(); {
 	case len(peers) == 0:
@@ -155,13 +164,16 @@ func (e *Engine) applyOffers(services []Service, news map[string]offer) error {
 	if err := e.applyPeers(offers, own); err != nil {
 		return err
 	}
+	forPolicies := news
 	if modesChanged := r.findModes(); modesChanged {
-		news = offers
+		// The devices can tell the modes only once they have the peers. New modes in turn change how the peers are
+		// described, and concern the policies of all services.
+		forPolicies = offers
 		if err := e.applyPeers(offers, own); err != nil {
 			return err
 		}
 	}
-	for name, o := range news {
+	for name, o := range forPolicies {
 		i := slices.IndexFunc(services, func(s Service) bool { return s.Name == name })
 		policy := services[i].Policy
 		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
@@ -187,7 +199,7 @@ func frontendsByService(services []Service) map[string][]netip.Addr {
 func (e *Engine) applyPeers(offers map[string]offer, own map[string][]netip.Addr) error {
 	r := &e.roster
 	if wanted := e.describePeers(offers, own); !reflect.DeepEqual(wanted, r.wanted) {
-		peers := slices.Clone(wanted)
+		peers := slices.Clone(wanted) // SetPeers writes the IDs into its argument
 		if err := e.Control().SetPeers(peers); err != nil {
 			return err
 		}
@@ -261,10 +273,12 @@ func (e *Engine) attach(devices peerDevices) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.devices = devices
-	r.isApplied = r.peers == nil
-	if r.peers == nil { // a node sets the peers without Update
+	if r.peers == nil {
+		// Update has named no peers. Leave the devices alone, since package node gives them its peers directly.
+		r.isApplied = true
 		return nil
 	}
+	r.isApplied = false
 	return e.applyOffers(e.currentServices(), nil)
 }
 
@@ -277,7 +291,7 @@ func (e *Engine) detach() {
 
 // describePeers joins the hosts of all services. own has this host's frontends. Both are by service.
 func (e *Engine) describePeers(offers map[string]offer, own map[string][]netip.Addr) (list []Peer) {
-	ours := slices.Concat(slices.Collect(maps.Values(own))...)
+	allOwn := slices.Concat(slices.Collect(maps.Values(own))...)
 	byName := make(map[string]Peer)
 	for _, service := range slices.Sorted(maps.Keys(offers)) {
 		for _, h := range offers[service].snapshot.Hosts {
@@ -294,8 +308,8 @@ func (e *Engine) describePeers(offers map[string]offer, own map[string][]netip.A
 				p.MTU -= header.TunnelOverhead(h.Addr.Unmap().Is6())
 			}
 			for _, a := range h.Frontends {
-				isOurs := slices.ContainsFunc(ours, func(b netip.Addr) bool { return subnet.Covers(a, b) || subnet.Covers(b, a) })
-				if isOurs || !a.IsGlobalUnicast() {
+				overlapsOwn := slices.ContainsFunc(allOwn, func(b netip.Addr) bool { return subnet.Covers(a, b) || subnet.Covers(b, a) })
+				if overlapsOwn || !a.IsGlobalUnicast() {
 					continue
 				}
 				if !slices.Contains(p.Addrs, a) {
@@ -330,7 +344,7 @@ func (e *Engine) listUnserved(hosts *lb.Snapshot, frontends []netip.Addr) map[st
 			_, isServed := subnet.Counterpart(a, reported, h.Frontends)
 			if slices.Contains(h.Frontends, a) {
 				// Without a tunnel the peer would take the packets for its own clients', and might send them back.
-				isServed = e.modeOf(h.ID) > L2
+				isServed = e.modeOf(h.ID) != L2
 			}
 			if !isServed && !h.IsLocal() && len(h.Frontends) > 0 {
 				unserved[h.ID] = append(unserved[h.ID], a)

@@ -12,8 +12,9 @@ import (
 // flow that a peer redirects.
 const maxRanges = reports.MaxServices
 
-// Ports returns all ports of the service, beginning with Port. Each Last is set. If the first of MorePorts directly
-// follows Port, the two are one range.
+// Ports returns all ports of the service, beginning with Port. A single port has its Last equal to its First,
+// never 0. SetPorts splits a leading range into Port and the first of MorePorts, so Ports joins these two if they are
+// adjacent.
 func (s *Service) Ports() []PortRange {
 	list := []PortRange{{s.Port, s.Port}}
 	for i, r := range s.MorePorts {

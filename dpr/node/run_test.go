@@ -137,7 +137,7 @@ func TestOrphanedFlowsAreAborted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		n.wiring.peers = map[string]reports.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
 		next := map[string]reports.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
-		n.flows.Abort(n.wiring.listOrphanedAddrs(n.current.Load(), next, next))
+		n.flows.Abort(n.wiring.listOwnersAndOrphans(n.current.Load(), next, next))
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
 	})

@@ -376,7 +376,7 @@ func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spar
 
 	// The frontends of the peers are those that would be orphaned if no peer were left.
 	var frontends []netip.Addr
-	n.locked(func() { _, frontends = n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil) })
+	n.locked(func() { _, frontends = n.wiring.listOwnersAndOrphans(n.current.Load(), nil, nil) })
 	// A client of this host's own frontends is translated, too, if it has got another port.
 	frontends = append(frontends, n.current.Load().frontendAddrs()...)
 	ended, err := n.host.Datapath.Abort(frontends, spare)

@@ -18,12 +18,13 @@ import (
 )
 
 // The engine, the datapath and the tunnel get their whole state from one function, wiring.apply. It computes that from
-// the configuration and the machine's latest output, so nothing stays behind that neither of them names.
+// the configuration and the latest output of the cluster.Machine. Whatever these two no longer name is removed.
 //
 // apply works in this order: it gives the engine the services, then the engine and the tunnel the peers (wirePeers), and
 // last the datapath all of it at once (applyState). Each step is skipped if its input is the same as the last time.
 
-// wiring holds what apply has computed and applied. A map or slice that a part has got is replaced, never changed.
+// wiring holds what apply has computed and applied. Components keep the maps and slices that they are given, so
+// these are replaced, never changed.
 // wiring sees only the router's components, and the router's mu guards it.
 type wiring struct {
 	*components
@@ -52,7 +53,7 @@ type wiring struct {
 	refused []netip.Addr   // addresses of other hosts that could not be captured
 }
 
-// apply makes all parts match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
+// apply makes all components match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
 // refuses new services, the old ones remain the applied ones. After any error, the next call tries again.
 func (w *wiring) apply(s *setup, v *view) error {
 	services := withTakeovers(s.endpoints(), v.cluster)
@@ -65,15 +66,16 @@ func (w *wiring) apply(s *setup, v *view) error {
 	}
 	err := w.applyState(s, v, services)
 	if w.failed {
-		// The datapath has not taken the new services, so the engine goes back to the old ones.
+		// applyState has recorded that the datapath refused the new services, so the engine goes back to the old ones.
 		undoErr := w.engine.SetServices(w.applied.Services)
 		return w.refuse(services, errors.Join(err, undoErr))
 	}
 	return err
 }
 
-// refuse records the new addresses of services that could not be applied, and returns the error for apply. The machine
-// then yields these addresses: a takeover must not attract packets that are not captured, nor block other changes.
+// refuse records the new addresses of services that could not be applied, and returns the error for apply. The
+// cluster.Machine then gives up taking over these addresses. Otherwise the takeover would attract packets that the
+// datapath misses, and every later apply would fail too.
 func (w *wiring) refuse(services []dpr.Service, why error) error {
 	captured := datapath.Frontends(w.applied.Services)
 	isCaptured := func(a netip.Addr) bool { return slices.Contains(captured, a) }
@@ -82,10 +84,11 @@ func (w *wiring) refuse(services []dpr.Service, why error) error {
 }
 
 // applyState does the rest of apply, once the engine has the services. The datapath gets its state even if the peers
-// could not be wired.
+// could not be wired. Either step may cause the error, so w.failed records whether the datapath has refused.
 func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	lost, peersErr := w.wirePeers(s, v)
-	// The clients of lost connections are solicited last, when the datapath no longer forwards their replies.
+	// Solicit prompts the clients of lost connections to send a packet, which is answered with a reset. That must come
+	// last, when the datapath has stopped forwarding their packets.
 	defer w.flows.Solicit(lost)
 
 	holds, released := w.listHolds(s, v.cluster)
@@ -133,8 +136,8 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 }
 
 // listHolds returns until when the packets of unknown connections are held at each address, and the addresses whose
-// hold ends now. An address that is not held has the zero time. A hold has a time limit so that it ends if this process
-// does, and is renewed once in a period.
+// hold ends now. An address that is not held has the zero time. Each hold has a deadline, in case this process dies.
+// While the hold is needed, its deadline is extended once in a period.
 func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
 	add := func(addrs []netip.Addr, limit time.Duration) {
@@ -142,7 +145,8 @@ func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]
 			until := w.applied.Holds[a]
 			wasHeld := !until.IsZero()
 			mustHold := slices.Contains(out.Hold, a)
-			isRenewalDue := until.Sub(out.Now) < limit-w.cfg.Period
+			renewedAt := until.Add(-limit)
+			isRenewalDue := !wasHeld || out.Now.Sub(renewedAt) > w.cfg.Period
 			switch {
 			case mustHold && isRenewalDue:
 				until = out.Now.Add(limit)
@@ -168,6 +172,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	if err != nil {
 		return nil, err
 	}
+	// If the peers have changed, updatePeers has cleared routesValid and peersApplied.
 	routes := w.routes
 	if !w.routesValid {
 		routes = w.measureRoutes()
@@ -196,9 +201,10 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	}
 	w.aliasWarning.Update(reported, peers, s.Logger)
 
-	// Both lists compare the new peers with the old ones, so they must be made before those are replaced.
+	// The lost connections and the orphans are found by comparing with w.peers, so that is replaced only afterwards.
 	lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
-	w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
+	owners, orphans := w.listOwnersAndOrphans(s, peers, reported)
+	w.flows.Abort(owners, orphans)
 
 	w.setup = s
 	w.own = v.own
@@ -210,7 +216,7 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	return lost, nil
 }
 
-// applyPeers gives w.peers and w.routes to the parts.
+// applyPeers gives w.peers and w.routes to the components.
 func (w *wiring) applyPeers(s *setup, v *view) error {
 	all, routerCount := w.describePeers()
 	if err := w.engine.Control().SetPeers(all); err != nil {
@@ -244,10 +250,12 @@ func (w *wiring) listNewlyGone(next map[string]reports.Member, dead map[string]b
 	return gone
 }
 
-// listOrphanedAddrs returns the frontends that no host has any more, and the peers that have given up any frontend.
-// A peer gives up a frontend by no longer listing it in reported. It gives up all of them by missing from next, which
-// means that nobody has taken them over.
-func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]reports.Member) (owners []string, addrs []netip.Addr) {
+// listOwnersAndOrphans returns the peers that have given up a frontend, and the orphans: the frontends that no host
+// has any more. next is about to replace w.peers, and reported is what next was filtered from.
+//
+// A peer gives up one frontend by dropping it from its report. A peer that is missing from next gives up all its
+// frontends, since nobody has taken them over.
+func (w *wiring) listOwnersAndOrphans(s *setup, next, reported map[string]reports.Member) (owners []string, addrs []netip.Addr) {
 	for id, m := range w.peers {
 		_, stays := next[id]
 		isStillListed := func(a netip.Addr) bool { return stays && slices.Contains(reported[id].Frontends, a) }
@@ -266,7 +274,7 @@ func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]reports.M
 	return owners, slices.DeleteFunc(addrs, isKept)
 }
 
-// listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken
+// listPeers returns the hosts that the components must know. A host that is dead counts only while its addresses are taken
 // over, because the connections to those frontends go on.
 func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[string]bool) {
 	peers = make(map[string]reports.Member, len(out.Peers))
@@ -274,7 +282,7 @@ func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[s
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		switch {
-		case p.State < cluster.Dead:
+		case p.State != cluster.Dead && p.State != cluster.Left:
 			peers[p.ID] = *p.Member
 		case p.HasStandby:
 			peers[p.ID] = *p.Member
@@ -284,7 +292,7 @@ func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[s
 	return peers, dead
 }
 
-// sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
+// sameWiring reports whether the components need no update when a peer changes from a to b. A restart needs
 // none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
 func sameWiring(a, b reports.Member) bool {
 	sameService := func(x, y reports.ServiceReport) bool {

@@ -45,6 +45,9 @@ const (
 	numLanes
 )
 
+// maxErrorText is how many bytes of a handler's error are quoted to the caller.
+const maxErrorText = 4 << 10
+
 // laneHeader has a request's lane, as a number.
 const laneHeader = "Lane"
 
@@ -78,7 +81,8 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	case status == http.StatusNotFound:
 		err = fmt.Errorf("%s: 404: %w", path, errors.ErrUnsupported)
 	case status != http.StatusOK:
-		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(string(payload[:min(len(payload), maxHeader)])))
+		message := string(payload[:min(len(payload), maxErrorText)])
+		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(message))
 	case response != nil:
 		err = decode(payload, response)
 	}
@@ -91,9 +95,10 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 // ErrUnderWay says that a call has missed its deadline, but has reached the host and goes on.
 var ErrUnderWay = errors.New("it accepts connections, but")
 
-// await is exchange, except that a deadline of ctx ends only the wait if the call has a TCP connection by then. To give
-// up the call would close that connection. Hosts that lack processor time would then repeat their TLS handshakes for
-// ever. A program's calls do end, since two slow ones would occupy its lane.
+// await runs exchange and waits for the result. If the deadline of ctx passes when the call already has a TCP
+// connection, the call goes on in the background. Cancelling would close the connection, and hosts that lack processor
+// time would repeat their TLS handshakes for ever. Calls in ProgramLane are cancelled nevertheless, since two slow ones
+// would occupy the whole lane.
 func (c *Channel) await(ctx context.Context, to Target, path string, body []byte) (status int, payload []byte, err error) {
 	if ctx.Err() != nil {
 		return 0, nil, ctx.Err()
@@ -118,7 +123,8 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 		return result.status, result.payload, result.err
 	case <-ctx.Done():
 	}
-	if !connected.Load() || ctx.Err() == context.Canceled || to.Lane == ProgramLane {
+	mayGoOn := connected.Load() && ctx.Err() != context.Canceled && to.Lane != ProgramLane
+	if !mayGoOn {
 		cancel()
 		<-done
 		return 0, nil, ctx.Err()
@@ -233,5 +239,6 @@ func (c *Channel) Ping(ctx context.Context, to netip.AddrPort) (responded, refus
 		conn.Close()
 	}
 	refused = errors.Is(err, syscall.ECONNREFUSED)
-	return err == nil || refused || errors.Is(err, syscall.ECONNRESET), refused // a router resets some during a flood
+	wasReset := errors.Is(err, syscall.ECONNRESET) // a router resets some connections during a flood
+	return err == nil || refused || wasReset, refused
 }

@@ -21,7 +21,7 @@ import (
 // keys change. They also include the connections that it has made with them.
 type keys struct {
 	secrets     [][]byte // one from each of the cluster's keys, in their order
-	gateSecrets [][]byte // the same, for package keygate
+	gateSecrets [][]byte // a second secret from each key, for package keygate
 	cert        tls.Certificate
 	client      *http.Transport
 }
@@ -37,11 +37,12 @@ func newKeys(id string, ring *reports.Keyring) (*keys, error) {
 	k.cert = tls.Certificate{Certificate: [][]byte{cert}, PrivateKey: key}
 	k.client = &http.Transport{
 		DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return ctx.Value(connectKey{}).(func() (net.Conn, error))()
+			connect := ctx.Value(connectKey{}).(func() (net.Conn, error))
+			return connect()
 		},
 		MaxConnsPerHost:        maxConns,
 		MaxIdleConnsPerHost:    maxConns,
-		IdleConnTimeout:        idleTimeout * 3 / 4,
+		IdleConnTimeout:        idleTimeout * 3 / 4, // the caller closes a connection before the called host does
 		MaxResponseHeaderBytes: maxHeader,
 		DisableCompression:     true,
 	}
@@ -68,7 +69,7 @@ func (k *keys) tlsConfig(expected func(tls.ConnectionState) string) *tls.Config 
 		MinVersion:             tls.VersionTLS13,
 		Certificates:           []tls.Certificate{k.cert},
 		ClientAuth:             tls.RequireAnyClientCert,
-		InsecureSkipVerify:     true, // VerifyConnection does
+		InsecureSkipVerify:     true, // VerifyConnection checks the certificate instead
 		VerifyConnection:       func(cs tls.ConnectionState) error { return k.verify(cs, expected(cs)) },
 		SessionTicketsDisabled: true, // each connection is authenticated again
 	}

@@ -36,11 +36,15 @@ func (l admittingListener) Accept() (net.Conn, error) {
 }
 
 // makeRoom closes one of a caller's connections if it has as many as it may: the oldest idle one, or else the oldest.
-// A host never has more, so some are left over from calls that it has given up, or from before its death.
+// A caller keeps to that limit itself, so the surplus is left over from abandoned calls, or from before a crash.
 func (c *Channel) makeRoom(caller string) {
 	own := slices.DeleteFunc(slices.Clone(c.inbound), func(in *inboundConn) bool { return in.caller != caller })
 	if len(own) >= int(numLanes)*maxConns {
-		victim := own[max(slices.IndexFunc(own, func(in *inboundConn) bool { return in.state == http.StateIdle }), 0)]
+		isIdle := func(in *inboundConn) bool { return in.state == http.StateIdle }
+		victim := own[0]
+		if i := slices.IndexFunc(own, isIdle); i >= 0 {
+			victim = own[i]
+		}
 		_ = victim.Close()
 		c.forget(victim)
 	}

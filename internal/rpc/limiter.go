@@ -10,17 +10,17 @@ import (
 )
 
 const (
-	// On average, an account may use a tenth of a processor, and maxBurst at once: a host
-	// that has lost its state makes many calls at first.
+	// An account earns a nanosecond of processor time every costFactor nanoseconds, which is a tenth of a processor.
 	costFactor = 10
-	maxBurst   = time.Second
+	// maxBurst is how much an account may use at once. A host that has lost its state makes many calls at first.
+	maxBurst = time.Second
 	// callCost is what a call costs outside of its handler, in TLS and HTTP.
 	callCost = 100 * time.Microsecond
-	// With sweepThreshold accounts, those that no longer have to wait are forgotten.
+	// Once there are sweepThreshold accounts, those that have their whole allowance left are forgotten.
 	sweepThreshold = 1024
 )
 
-// An account is whom processor time is charged to.
+// An account is one lane of one caller. Processor time is charged to accounts.
 type account struct {
 	caller string // its verified ID
 	lane   Lane
@@ -48,6 +48,7 @@ func (l *cpuLimiter) charge(from account, d time.Duration) time.Duration {
 
 // wait waits until the account may call, or ctx is done.
 func (l *cpuLimiter) wait(ctx context.Context, from account) error {
+	// A charge of 0 only asks how long the wait still is.
 	for d := l.charge(from, 0); d > 0 && ctx.Err() == nil; d = l.charge(from, 0) {
 		select {
 		case <-ctx.Done():

@@ -44,7 +44,7 @@ func (c *Channel) DisconnectAll() {
 	clear(c.links)
 	c.mu.Unlock()
 	if client := c.keys.Load().client; client != nil {
-		client.CloseIdleConnections() // unlike the links, this has closed them when it returns
+		client.CloseIdleConnections() // at once, whereas a cancelled link closes its connections in the background
 	}
 }
 
@@ -55,7 +55,8 @@ type outboundConn struct {
 }
 
 func newOutboundConn(link context.Context, conn net.Conn) net.Conn {
-	return outboundConn{conn, context.AfterFunc(link, func() { _ = conn.Close() })}
+	stop := context.AfterFunc(link, func() { _ = conn.Close() })
+	return outboundConn{Conn: conn, stop: stop}
 }
 
 // Close implements net.Conn.

@@ -117,8 +117,9 @@ func (c *Channel) Run(ctx context.Context) error {
 	server := c.newServer(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
 	gate := keygate.Listener(ctx, c.cfg.Listener, func() [][]byte { return c.keys.Load().gateSecrets }, nil)
-	err := server.ServeTLS(admittingListener{c.limitInbound(gate, maxInbound), c}, "", "")
-	cancel() // needed if the listener failed
+	listener := admittingListener{Listener: c.limitInbound(gate, maxInbound), c: c}
+	err := server.ServeTLS(listener, "", "") // no files: configForCaller supplies the certificate
+	cancel()                                 // needed if the listener failed
 	c.replaceKeys(new(keys))
 	c.DisconnectAll()
 	c.serving.Wait()
@@ -165,13 +166,14 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 	}
 	r.Body = io.NopCloser(bytes.NewReader(request))
 	lane, _ := strconv.ParseUint(r.Header.Get(laneHeader), 10, 8)
-	from := account{CallerID(r), min(Lane(lane), numLanes-1)}
+	from := account{caller: CallerID(r), lane: min(Lane(lane), numLanes-1)} // an unknown lane counts as the last
 	if c.limiter.wait(ctx, from) != nil {
 		http.Error(w, "this host makes too many calls", http.StatusTooManyRequests)
 		return
 	}
 	c.limiter.charge(from, callCost)
-	c.limiter.charge(from, c.measureCPU(func() { c.cfg.Handler.ServeHTTP(w, r.WithContext(ctx)) }))
+	used := c.measureCPU(func() { c.cfg.Handler.ServeHTTP(w, r.WithContext(ctx)) })
+	c.limiter.charge(from, used)
 }
 
 // CallerID returns the verified ID of the host that calls, or "" for a request
@@ -198,7 +200,7 @@ func (c *Channel) replaceKeys(k *keys) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := c.keys.Load()
-	if old.client == nil {
+	if old.client == nil { // Run has returned
 		return
 	}
 	c.keys.Store(k)

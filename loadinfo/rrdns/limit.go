@@ -13,7 +13,7 @@ import (
 type limiter struct {
 	seed   maphash.Seed
 	cells  [4096]*rate.Limiter
-	parity atomic.Uint32 // counts the calls of shouldSlip
+	parity atomic.Uint32 // counts the calls of shouldSendTruncated
 }
 
 func newLimiter(perSecond int) *limiter {
@@ -38,6 +38,6 @@ func (l *limiter) cell(client netip.Addr) *rate.Limiter {
 // allow counts a response to a client and reports whether it is within the rate.
 func (l *limiter) allow(client netip.Addr, now time.Time) bool { return l.cell(client).AllowN(now, 1) }
 
-// shouldSlip is true for every second call: a limited client then gets a truncated response, as with BIND's
+// shouldSendTruncated is true for every second call: a limited client then gets a truncated response, as with BIND's
 // slip.
-func (l *limiter) shouldSlip() bool { return l.parity.Add(1)%2 == 0 }
+func (l *limiter) shouldSendTruncated() bool { return l.parity.Add(1)%2 == 0 }

@@ -14,7 +14,7 @@ func (s *Server) ServeDNS(w dns.ResponseWriter, q *dns.Msg) {
 	client, udp := clientOf(w.RemoteAddr())
 	if udp && !s.limiter.allow(client, time.Now()) {
 		s.stats.limited.Add(1)
-		if s.limiter.shouldSlip() {
+		if s.limiter.shouldSendTruncated() {
 			_ = w.WriteMsg(truncated(q))
 		}
 		return
@@ -141,6 +141,7 @@ func (s *Server) answerApex(m *dns.Msg, q dns.Question, v *view) {
 			m.Extra = append(glue4, glue6...)
 		}
 	case dns.TypeANY:
+		// RFC 8482, section 4.2, recommends this placeholder instead of all records, which would amplify attacks.
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: s.header(dns.TypeHINFO), Cpu: "RFC8482"}}
 	}
 }

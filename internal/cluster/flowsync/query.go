@@ -19,6 +19,8 @@ const (
 	maxQueryFlows = 4096
 	// queryTimeout is how long a peer may take to respond. After that the engine repeats its queries.
 	queryTimeout = 5 * time.Second
+	// maxQueueAge is how long queries may wait to be sent.
+	maxQueueAge = time.Second
 	// maxReconciled is about how many connections a peer can be queried about in half a second.
 	maxReconciled = 16 * maxQueryFlows
 )
@@ -30,11 +32,11 @@ type queue struct {
 }
 
 // CollectQueries adds the engine's new queries to those that are not sent yet, since a client may be waiting for one.
-// Queries that have waited for a second are dropped, and the engine repeats them.
+// Queries that have waited for maxQueueAge are dropped, and the engine repeats them.
 func (s *Syncer) CollectQueries(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	maps.DeleteFunc(s.queues, func(_ dpr.PeerID, q *queue) bool { return now.Sub(q.since) > time.Second })
+	maps.DeleteFunc(s.queues, func(_ dpr.PeerID, q *queue) bool { return now.Sub(q.since) > maxQueueAge })
 	for _, flow := range s.engine.Control().TakeQueries(nil) {
 		if s.queues[flow.Peer] == nil {
 			s.queues[flow.Peer] = &queue{since: now}
@@ -107,7 +109,7 @@ func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]flowstate.
 func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []rpc.Target) {
 	var calls panics.Group
 	for _, peer := range peers {
-		calls.Go(ctx, func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // if that fails, more stays pinned there
+		calls.Go(ctx, func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // after a failure, the peer merely keeps ended flows
 	}
 	s.Reconcile(ctx, peers...)
 	calls.Wait()

@@ -29,8 +29,8 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 	return groupFlows(flows), err
 }
 
-// MoveUnreplied places the flows anew that a host releases, which may be this one. If that fails, the flows stay until
-// the next call.
+// MoveUnreplied asks a peer, or this host itself, to release its unanswered UDP flows, so that they are placed
+// anew. If the request fails, the flows stay until the next call.
 func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest) {
 	var released []Group
 	host := s.engine.Control().PeerID(from.ID)

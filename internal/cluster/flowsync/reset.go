@@ -18,7 +18,12 @@ const (
 	// maxSolicited limits the clients that are solicited after one death. This many take less than a second,
 	// during which membership changes have to wait.
 	maxSolicited = 1 << 16
+	// solicitBatch is how many segments are written at once. Each client gets two.
 	solicitBatch = 64
+	// solicitWindow is the window that the segments advertise. Its value is arbitrary.
+	solicitWindow = 1024
+	// repeatDelay is the default of Linux's tcp_invalid_ratelimit.
+	repeatDelay = 500 * time.Millisecond
 )
 
 // Abort resets the connections served here that were dialled at addresses which no host has any more. Their clients'
@@ -96,7 +101,7 @@ func (s *Syncer) Solicit(flows Keys) {
 func (s *Syncer) SolicitAgain(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if now.Sub(s.solicited) > time.Second/2 {
+	if now.Sub(s.solicited) > repeatDelay {
 		s.sendACKs(s.repeats)
 		s.repeats = nil
 	}
@@ -107,7 +112,7 @@ func (s *Syncer) sendACKs(flows Keys) {
 		var batch []dpr.Packet
 		for _, f := range chunk {
 			for _, seq := range []uint32{0, 1 << 31} {
-				ack := header.TCPFields{Seq: seq, Flags: header.ACK, Window: 1024}
+				ack := header.TCPFields{Seq: seq, Flags: header.ACK, Window: solicitWindow}
 				batch = append(batch, datapath.NewSegment(f.Frontend, f.Client, ack))
 			}
 		}

@@ -41,7 +41,7 @@ func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 		groups[at] = append(groups[at], f.Client)
 	}
 	for at, clients := range groups {
-		list = append(list, Group{at, clients})
+		list = append(list, Group{GroupKey: at, Clients: clients})
 	}
 	return list
 }
@@ -51,7 +51,8 @@ func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 // but established for its client, so the response includes it.
 func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (list []Group, err error) {
 	var states []flowstate.SocketState
-	if len(held) > 0 { // first, since they may be established meanwhile
+	// Look up the held connections before listing the others, or one that is established in between would be missed.
+	if len(held) > 0 {
 		states, err = s.LookUpStates(ctx, "", held)
 	}
 	if err != nil || len(frontends) == 0 {
@@ -68,12 +69,12 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	return list, err
 }
 
-// Install gives the engine the flows that a peer serves, but only those of the requested frontends. It fails if there
-// are some, and the engine does not know the peer. An empty list counts as the peer's first, too.
+// Install gives the engine the flows that a peer serves, but only those of the requested frontends. It returns false if
+// there are flows but the engine does not know the peer. Even an empty list is recorded as a sync with the peer.
 func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) bool {
 	peer := s.engine.Control().PeerID(host)
 	now := time.Now()
-	if peer == dpr.NoPeer && len(flows) > 0 { // which would mean that this host serves them
+	if peer == dpr.NoPeer && len(flows) > 0 { // a flow with NoPeer would count as served by this host
 		return false
 	}
 	isFirstNews := s.noteSync(host) && !s.datapath.HasInheritedFlows()
@@ -130,12 +131,12 @@ func (s *Syncer) EndHolds(released, stillHeld []netip.Addr) {
 	s.mu.Lock()
 	s.collectHeld(released)
 	var ended Keys
-	s.held = slices.DeleteFunc(s.held, func(f dpr.FlowKey) bool {
+	for _, f := range s.held {
 		if subnet.Covered(released, f.Frontend.Addr()) {
 			ended = append(ended, f)
 		}
-		return !subnet.Covered(stillHeld, f.Frontend.Addr())
-	})
+	}
+	s.held = slices.DeleteFunc(s.held, func(f dpr.FlowKey) bool { return !subnet.Covered(stillHeld, f.Frontend.Addr()) })
 	s.mu.Unlock()
 	s.Solicit(ended)
 }

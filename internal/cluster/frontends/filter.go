@@ -129,8 +129,9 @@ func (c *Config) limitAliases(facts network.Stack, peers map[string]reports.Memb
 // whyInvalidPeer returns why a host cannot be a peer, or "" if it can.
 func (c *Config) whyInvalidPeer(m *reports.Member) string {
 	at := m.Node.Addr()
+	own := c.Node.Addr().Unmap()
 	switch {
-	case !IsUnicast(at) || at.IsLoopback() || at.Is4() != c.Node.Addr().Unmap().Is4() || at == c.Node.Addr().Unmap():
+	case !IsUnicast(at) || at.IsLoopback() || at.Is4() != own.Is4() || at == own:
 		return "its address is not usable from this host"
 	case m.Node.Port() != c.Node.Port():
 		return "its tunnel_port differs from this host's"

@@ -33,11 +33,11 @@ type Own struct {
 	// Lost lists the addresses that are not on this host.
 	Lost []netip.Addr
 
-	seen []netip.Addr // those that are, or were earlier
-	// withheld are those on this host's networks that it has never had. Reports leave them out, or a peer
+	seen []netip.Addr // the configured addresses that this host has, or once had
+	// withheld are the addresses on this host's networks that it has never had. Reports leave them out, or a peer
 	// would take over a mistyped one.
 	withheld []netip.Addr
-	networks []netip.Prefix // those of all addresses; they decide which addresses peers may have
+	networks []netip.Prefix // the network of each configured address; these decide which addresses peers may have
 }
 
 // Next finds out which addresses of a configuration this host has now, and logs losses. It returns o itself if nothing

@@ -16,8 +16,8 @@ type savedTemplates struct {
 	Groups  []templateGroup `json:"templates"`
 }
 
-// restore reads the file once this host has joined. Before that, the clients of hosts that it has yet to hear from
-// would move.
+// restore reads the file once this host has joined. Any earlier, clients would be moved away from hosts that
+// have merely not been heard yet.
 func (k *Keeper) restore() {
 	if k.restored.Load() || k.file == "" || k.state.Load().Joining {
 		return
@@ -31,7 +31,8 @@ func (k *Keeper) restore() {
 	switch {
 	case err == nil:
 		for i := range saved.Groups {
-			saved.Groups[i].Provisional = false // or this router's own provisional templates, which are newer, would stay
+			// A saved template must win over this router's provisional one, although that is newer.
+			saved.Groups[i].Provisional = false
 		}
 		k.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
 	case !errors.Is(err, fs.ErrNotExist):
@@ -39,7 +40,7 @@ func (k *Keeper) restore() {
 	}
 }
 
-// save replaces the file, unless it has yet to be read. Without templates there is none.
+// save replaces the file, unless it has yet to be read. If there are no templates, it removes the file.
 func (k *Keeper) save() {
 	if !k.restored.Load() {
 		return
@@ -53,7 +54,7 @@ func (k *Keeper) save() {
 			err = nil
 		}
 	} else {
-		text, _ := json.Marshal(savedTemplates{now, groupTemplates(list, 0)}) // it has only plain data
+		text, _ := json.Marshal(savedTemplates{Written: now, Groups: groupTemplates(list, 0)}) // plain data cannot fail
 		if err = os.WriteFile(file+".new", text, 0o600); err == nil {
 			err = os.Rename(file+".new", file)
 		}

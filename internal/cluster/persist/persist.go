@@ -68,17 +68,18 @@ type Keeper struct {
 	persistent   chan struct{}                   // signalled while a service is persistent
 	restored     atomic.Bool                     // the file was read
 	background   panics.Group                    // the goroutines of Fetch
-	fetches      atomic.Int32                    // how many are under way
-	firstTries   sync.Map                        // the names of those that have not failed yet
+	fetches      atomic.Int32                    // how many fetches are under way
+	firstTries   sync.Map                        // the names of the fetches that are in their first try
 	boundHosts   atomic.Pointer[map[uint32]bool] // the hashes of the hosts to which clients of this host are bound
 	loggedErrors once.Filter
 
 	// Only the goroutine of Run uses the rest.
-	listed, listAt time.Time // when connections were last listed, and when they may be again
-	listedIn       State     // the state at that time
-	wasChanging    bool
-	incarnations   map[string]uint64    // those of the replica peers
-	sent           map[string]time.Time // by peer: it has all templates that were last used before this time
+	listed       time.Time            // when connections were last listed
+	listAt       time.Time            // the earliest time for the next listing
+	listedIn     State                // the state at the last listing
+	wasChanging  bool                 // flows were being restored, or services had changed, at the last listing
+	incarnations map[string]uint64    // the incarnation of each replica peer, by ID
+	sent         map[string]time.Time // by peer: it has all templates that were last used before this time
 }
 
 // New returns a Keeper for which no service is persistent. file may be empty.
@@ -142,11 +143,13 @@ func (k *Keeper) Run(ctx context.Context) error {
 	}
 }
 
-// renew lists the connections if that is due, renews their templates, expires the others, and saves the rest. While flows are being
-// restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
+// renew lists the connections if a listing is due. It renews their templates, expires unused templates, and saves the
+// file. A listing is always due while flows are being restored or services change, and once more afterwards, so that
+// clients are soon bound.
 func (k *Keeper) renew(s *State) {
 	began := time.Now()
-	interval := min(slices.Min(slices.Collect(maps.Values(s.Persistence)))/renewalsPerPersistence, maxRenewalInterval)
+	shortest := slices.Min(slices.Collect(maps.Values(s.Persistence)))
+	interval := min(shortest/renewalsPerPersistence, maxRenewalInterval)
 	isChanging := s.isSyncing() || s.Own != k.listedIn.Own || !maps.Equal(s.Persistence, k.listedIn.Persistence)
 	isDue := began.Sub(k.listed) >= interval || isChanging || k.wasChanging
 	if !isDue || began.Before(k.listAt) {
@@ -154,7 +157,7 @@ func (k *Keeper) renew(s *State) {
 	}
 	flows, err := k.list(s.Own, s.Cluster.Peers)
 	if err != nil {
-		return // no template expires until they can be listed
+		return // no template expires until the connections can be listed
 	}
 	for f := range flows {
 		if !f.PeerGone && f.State != flowstate.Embryonic && f.State != flowstate.Closed {

@@ -113,7 +113,8 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 	for i := range s.Cluster.Peers {
 		addrs = append(addrs, s.Cluster.Peers[i].Takeover.Addrs...)
 	}
-	if !maps.Equal(replicas.incarnations, k.incarnations) { // some have lost their copies, or get those of others
+	if !maps.Equal(replicas.incarnations, k.incarnations) {
+		// A peer has restarted, joined or left. Copies are lost or belong elsewhere now, so all are sent again.
 		k.incarnations = replicas.incarnations
 		k.sent = make(map[string]time.Time)
 	}
@@ -151,7 +152,7 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 type replicaPeers struct {
 	incarnations map[string]uint64 // by ID
 	byHash       map[uint32]*cluster.Peer
-	next         map[string]*cluster.Peer // by service: the next one after this host that has it
+	next         map[string]*cluster.Peer // by service: the first peer after this host, in the ring of IDs, that serves it
 }
 
 func findReplicaPeers(s *State) replicaPeers {
@@ -180,8 +181,8 @@ func findReplicaPeers(s *State) replicaPeers {
 	return h
 }
 
-// peerFor returns the peer that stores a template's copy, or nil. If possible that is its serving host, whose
-// death makes it useless anyway.
+// peerFor returns the peer that stores a template's copy, or nil. It prefers the template's serving host: if that
+// host dies, the lost copy is useless anyway.
 func (h replicaPeers) peerFor(t *choice.Template) *cluster.Peer {
 	return cmp.Or(h.byHash[t.Host], h.next[t.Service])
 }

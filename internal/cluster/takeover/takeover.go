@@ -72,7 +72,7 @@ func (s *Standby) Announce(ctx context.Context, own *frontends.Own, before, out 
 		}
 	}
 	if out.Reroute {
-		s.move(ctx, nil) // so that all are moved again
+		s.move(ctx, nil) // forgets all moves, so that the call below starts each again
 	}
 	if changed || out.Reroute {
 		s.move(ctx, slices.Concat(present, taken))
@@ -187,7 +187,8 @@ func (s *Standby) ProbeAddrs(ctx context.Context, own *frontends.Own, owner repo
 	free = slices.DeleteFunc(free, func(a netip.Addr) bool { return !a.IsValid() })
 	// A host that has lost its node address is unreachable, even if it keeps others.
 	lostNode := slices.Contains(free, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
-	return free, len(free) < len(permitted) && !lostNode
+	isAnyInUse := len(free) < len(permitted)
+	return free, isAnyInUse && !lostNode
 }
 
 // permittedAddrs returns the addresses of an unreachable host that this one may take over.
@@ -200,7 +201,7 @@ func (s *Standby) permittedAddrs(own *frontends.Own, owner reports.Member) []net
 	}
 	return slices.DeleteFunc(owners[owner.ID].Frontends, func(a netip.Addr) bool {
 		if subnet.Is(a) {
-			a = owner.Node.Addr() // a prefix is routed to its host
+			a = owner.Node.Addr() // a stands for a /64, which is routed to its owner's node address
 		}
 		if s.moveAddr != nil {
 			return false // the hook can move any address

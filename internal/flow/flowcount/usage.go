@@ -27,8 +27,8 @@ type Usage struct{ Used, Limit int }
 // Share returns the part of the table that is in use.
 func (u Usage) Share() float64 { return float64(u.Used) / float64(max(u.Limit, 1)) }
 
-// IsHigh reports whether the operator should make room. That is before peers avoid the host, at seven eighths. The
-// alert CaromTableFilling has the same threshold.
+// IsHigh reports whether the table is three quarters full, as does the alert CaromTableFilling. The operator then has
+// time to make room, since peers avoid the host only from seven eighths on.
 func (u Usage) IsHigh() bool { return u.Share() >= 0.75 }
 
 // Advice is the sentence for the operator of a table whose usage is high.

@@ -51,13 +51,17 @@ func (h *Host) findInterfaces() error {
 		}
 	}
 	if h.cfg.Node.IsValid() {
-		switch link, err := h.interfaceOf(h.cfg.Node.Unmap(), own); {
-		case err == nil:
+		// If the operator has named the interfaces, the node address may still be missing, as at boot.
+		link, err := h.interfaceOf(h.cfg.Node.Unmap(), own)
+		if err != nil && !named {
+			return setting.Within("Addr", err)
+		}
+		if err == nil {
 			c := h.addInterface(link.Attrs().Name)
 			c.Node = true
-			c.Clients = c.Clients || !named
-		case !named: // otherwise the address may come later, as at boot
-			return setting.Within("Addr", err)
+			if !named {
+				c.Clients = true // a service may be added at the node address later
+			}
 		}
 	}
 	for _, c := range h.interfaces {
@@ -99,7 +103,8 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	}
 	gateways, _ := gateway.Defaults(h.nl, []netip.Addr{a}, nil) // without any, the error below has the remedy
 	i := slices.IndexFunc(gateways, func(g gateway.Gateway) bool { return g.Addr.Is4() == a.Is4() })
-	if i < 0 || link.Type() != "dummy" {
+	isLoopback := link.Type() != "dummy" // only these two kinds cannot receive
+	if i < 0 || isLoopback {
 		return nil, fmt.Errorf("address %v of a service is on %s: set interfaces to those that its packets arrive on", a, link.Attrs().Name)
 	}
 	if link, err = h.nl.LinkByIndex(gateways[i].Interface); err != nil {
@@ -132,8 +137,8 @@ func (h *Host) findEgressInterfaces() error {
 	}
 	h.cache.indexes = slices.Compact(indexes)
 	h.interfaces = slices.DeleteFunc(h.interfaces, func(c Interface) bool {
-		withoutLink := Interface{Name: c.Name}
-		return c.IsEgressOnly() && slices.Contains(view.Interfaces, withoutLink)
+		hasVanished := func(seen Interface) bool { return seen.Name == c.Name && seen.IsEgressOnly() && seen.Link == nil }
+		return c.IsEgressOnly() && slices.ContainsFunc(view.Interfaces, hasVanished)
 	})
 	for _, index := range h.cache.indexes {
 		switch link, err := h.nl.LinkByIndex(index); {
@@ -201,7 +206,8 @@ func (h *Host) CheckServices(services []dpr.Service) error {
 	}
 	for _, s := range services {
 		for _, a := range s.Addrs {
-			if s.Removed || subnet.Is(a) { // these need not be on an interface
+			standsForPrefix := subnet.Is(a) // a whole /64 is routed here, and need not be on an interface
+			if s.Removed || standsForPrefix {
 				continue
 			}
 			if err := h.checkCaptured(a.Unmap(), view); err != nil {
