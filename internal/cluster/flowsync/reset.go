@@ -40,7 +40,7 @@ func (s *Syncer) Abort(peers []string, addrs []netip.Addr) {
 		s.log.Warn("cannot reset connections whose entry host is gone: their clients will wait until TCP gives up",
 			"peers", peers, "ended", ended, "err", err)
 	case ended > 0:
-		s.log.Warn("connections were reset because their entry host is gone", "peers", peers, "ended", ended)
+		s.log.Warn("connections were reset because their entry host is gone; behind a source filter, their clients are not told", "peers", peers, "ended", ended)
 	}
 }
 

@@ -31,6 +31,7 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 		if chosen >= 0 {
 			waitThere = seen[chosen].MeanWait
 		}
+		// This is the first condition of lb.Host.RoomBeforeSpillover, so no client spills over without it.
 		wasSlower := here.MeanWait > waitThere+c.chosenPrice.Seconds()/2
 		if c.chosenPrice == 0 || !wasSlower {
 			return "" // The client has left for another reason, such as that this host was full.

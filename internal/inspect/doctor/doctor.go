@@ -299,7 +299,7 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 		}
 		if p.Mode == dpr.TunnelAndBack && h.Settings.ForwardingMode != dpr.TunnelAndBack {
 			filtered = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
-				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, h.ID)
+				"that works; for direct replies, allow them in the source filter (the provider's source check, a switch's IP source guard)", id, h.ID)
 		}
 	}
 	if broken != "" && h.Refusal != "" {

@@ -44,7 +44,7 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	case len(willing) == 0:
 		return Obstacle{Why: "no peer that could is running"}
 	case isPair && s.Distances[willing[0].ID].IsFar:
-		return Obstacle{"two distant hosts never take each other over, since a cut between them looks like a death", "add a third host and set move, or " + cureByDNS}
+		return Obstacle{"two distant hosts never take each other over, since a cut between them looks like a death", "have a third host running and set move, or " + cureByDNS}
 	case first < 0:
 		return Obstacle{"no peer is on the same network", cureByMove}
 	case absent > 1 && survivors <= absent:
