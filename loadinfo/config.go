@@ -23,8 +23,8 @@ type Config struct {
 	Keys []string
 	// Services are what this host serves, at most 32. A host that only observes the cluster has none.
 	Services []Service
-	// Live returns a count of a service's connections; the method Live of dpr.Engine fits. For the empty host, the
-	// count is of the connections that this host serves. For a peer's ID, it is of those that this host has sent
+	// Live returns a count of a service's connections; the method Live of dpr.Engine fits. If host is "", it
+	// counts the connections that this host serves. If host is a peer's ID, it counts those that this host has sent
 	// there and that have not ended, and may be the zero Gauge. Live must not call the Cluster.
 	Live func(host, service string) lb.Gauge
 	// Peers are DNS names, or addresses with an optional port. They may include this host, so that all hosts can have
@@ -41,7 +41,8 @@ type Config struct {
 	Cluster string
 	// Weight is this host's capacity relative to its peers, up to 65535. Nil means 100, and 0 no new connections.
 	Weight *int
-	// Port is the port of reports; the default is 6082. Notices use the next port, over UDP.
+	// Port is the port of reports; the default is 6082. Notices, which tell peers of changes in load between two
+	// reports, use the next port, over UDP.
 	Port uint16
 	// Period is the time between two reports, at least 50 ms, and the same on all hosts. The default is 500 ms.
 	Period time.Duration
@@ -91,11 +92,12 @@ func (c Config) withDefaults() (Config, error) {
 
 // describeSelf returns the part of this host's report that comes from the configuration.
 func (c *Config) describeSelf() reports.Self {
+	noticePort := c.Port + 1
 	self := reports.Self{
 		Cluster:     c.Cluster,
 		ID:          c.ID,
 		Incarnation: uint64(time.Now().UnixNano()),
-		Node:        netip.AddrPortFrom(c.Addr, c.Port+1),
+		Node:        netip.AddrPortFrom(c.Addr, noticePort),
 		Weight:      c.Weight,
 	}
 	for _, s := range c.Services {

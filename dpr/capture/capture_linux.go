@@ -23,8 +23,8 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// A Device is a TUN with the rules that fill it. It implements [dpr.Device]: one goroutine reads while any number call
-// the other methods.
+// A Device is a TUN with the nftables rules and tc filters that steer packets into it. It implements [dpr.Device]:
+// one goroutine reads while any number call the other methods.
 type Device struct {
 	kernel  *steer.Device
 	network *network.Host
@@ -70,7 +70,7 @@ func Open(cfg Config) (*Device, error) {
 }
 
 func (d *Device) open(cfg Config) (err error) {
-	// Only one process can hold an interface of this name, so it serves as the lock among routers.
+	// Only one process can hold the interface datapath.TUNName, so it serves as the lock among routers.
 	if cfg.Name != datapath.TUNName {
 		lock, err := tun.Open(datapath.TUNName)
 		if errors.Is(err, unix.EBUSY) {
@@ -137,14 +137,19 @@ func (d *Device) change(edit func()) error {
 // followNetwork applies the rules again when the host's interfaces, addresses or routes change, and now and then
 // in any case.
 func (d *Device) followNetwork(ctx context.Context) {
-	reapply := func() error { return d.change(func() {}) }
+	noEdit := func() {}
+	reapply := func() error { return d.change(noEdit) }
 	_ = d.network.Watch(ctx, reapply) // fails only when the Device is closed
 }
 
 // sendHeartbeats keeps the rules in effect for as long as the reader waits for packets, or comes back for more.
 func (d *Device) sendHeartbeats(ctx context.Context) {
 	var seen uint64
-	for cadence.Sleep(ctx, cadence.Wait(time.Now(), cadence.Period)) {
+	for {
+		untilTick := cadence.Wait(time.Now(), cadence.Period)
+		if !cadence.Sleep(ctx, untilTick) {
+			return
+		}
 		reads := d.reads.Load()
 		isReading := reads%2 == 1
 		if isReading || reads != seen {
@@ -168,7 +173,7 @@ func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	return n, err
 }
 
-// Write makes packets arrive at this host's stack, and drops those for other addresses than the services'. It does not
+// Write makes packets arrive at this host's stack, and drops those that are not for a service's address. It does not
 // block.
 func (d *Device) Write(pkts []dpr.Packet) (int, error) { return d.kernel.Write(pkts) }
 
@@ -180,7 +185,8 @@ func (d *Device) release() (err error) {
 	d.stop(nil)
 	d.running.Wait()
 	if d.kernel != nil {
-		err = d.kernel.Release(false)
+		const keepRules = false
+		err = d.kernel.Release(keepRules)
 	}
 	if d.network != nil {
 		err = errors.Join(err, d.network.Close())

@@ -12,10 +12,12 @@ import (
 
 // An inbox queues the input of the loop. Several goroutines may call its methods at once.
 type inbox struct {
-	// Anybody may replay reports, so unverified ones have a queue of their own. Pointers keep empty queues small.
-	events, unverified chan *cluster.Event
-	wake               chan struct{} // signalled with each item
-	isBusy             atomic.Bool   // the machine verifies as many reports as it can
+	// The queues hold pointers, so that they are small while empty.
+	events chan *cluster.Event
+	// Unverified reports have their own queue, so that a flood of replayed reports cannot crowd out other events.
+	unverified chan *cluster.Event
+	wake       chan struct{} // signalled with each item
+	isBusy     atomic.Bool   // cluster.MaxVerifications reports are being verified already
 }
 
 func newInbox() *inbox {
@@ -41,8 +43,8 @@ func (b *inbox) postRetirement(ctx context.Context, host string) error {
 	return b.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
-// postUnverified queues a report that needs verifying, if there is room. It never blocks.
-func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
+// postUnverified queues a report that needs verifying, unless isBusy is set or the queue is full. It never blocks.
+func (b *inbox) postUnverified(r reports.Report, at time.Time) (queued bool) {
 	if b.isBusy.Load() {
 		return false
 	}

@@ -80,8 +80,11 @@ func (m *EWMA) Forecast(time.Time) (mean, deviation float64) {
 // AR1 fits an autoregressive process of order 1, x' - mean = r (x - mean) + noise, to
 // evenly spaced samples. It suits uses that return to their level after each excursion,
 // such as a queue. The forecast n periods after the last sample is mean + r^n (x - mean),
-// with the deviation s sqrt(1 - r^2n) of an Ornstein-Uhlenbeck process. Its error is that
-// of repeating the last sample, times sqrt((1+r)/2): a large gain if r is small, none if it is near 1.
+// with the deviation s sqrt(1 - r^(2n)), where s is the standard deviation of the samples,
+// as in an Ornstein-Uhlenbeck process.
+//
+// One period ahead, the forecast's error is sqrt((1+r)/2) times the error of repeating the
+// last sample: a large gain if r is small, none if it is near 1.
 type AR1 struct {
 	// Memory is the number of samples after which a sample's weight is 1/e; 0 means 200. It
 	// takes a few hundred samples to estimate a correlation.
@@ -101,7 +104,7 @@ const arMemory = 200
 // Observe implements Model.
 func (m *AR1) Observe(x float64, at time.Time) {
 	memory := m.Memory
-	if !(memory > 0) {
+	if memory <= 0 || math.IsNaN(memory) {
 		memory = arMemory
 	}
 	m.n = m.n*math.Exp(-1/memory) + 1
@@ -109,11 +112,14 @@ func (m *AR1) Observe(x float64, at time.Time) {
 	lastOffset := m.x - m.mean
 	offset := x - m.mean
 	m.mean += share * offset
-	m.variance += share * (offset*(x-m.mean) - m.variance)
+	newOffset := x - m.mean // from the updated mean, as in Welford's algorithm
+	m.variance += share * (offset*newOffset - m.variance)
 	if m.samples > 0 {
-		m.covariance += share * (lastOffset*(x-m.mean) - m.covariance)
+		m.covariance += share * (lastOffset*newOffset - m.covariance)
 		gap := at.Sub(m.last).Seconds()
-		m.period += (gap - m.period) / float64(min(m.samples, max(int(memory), 1)))
+		window := max(int(memory), 1)
+		gapsAveraged := min(m.samples, window)
+		m.period += (gap - m.period) / float64(gapsAveraged)
 	}
 	m.x = x
 	m.last = at

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// A System is both parts of a node's host in one value.
+// A System is a node's datapath and its host's network stack in one value.
 type System interface {
 	datapath.Datapath
 	network.Stack

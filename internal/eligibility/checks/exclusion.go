@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility"
 )
 
-// An Exclusion says why this host gives another, or itself, no new connections of a service.
+// An Exclusion says why this host gives no new connections of a service to a peer, or to itself.
 type Exclusion struct {
 	// Service is the service's name, and Host the ID of this host or a peer.
 	Service string `json:"service"`
@@ -33,14 +33,15 @@ func (x *Exclusion) Sentence(by ...string) string {
 	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
 }
 
-// IsGuess reports whether the host is only ejected. It then keeps its own clients and its bound ones, and gets all others
-// again if no other host can serve them.
+// IsGuess reports whether the exclusion rests only on a suspicion. The host then still serves the clients that dial it
+// and those that persistence binds to it. It gets the other clients again if no other host can serve them.
 func (x *Exclusion) IsGuess() bool {
 	guesses := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy}
 	return slices.Contains(guesses, eligibility.Reason(x.Reason))
 }
 
-// IsShownAsPath reports whether the list of paths says the same.
+// IsShownAsPath reports whether the reason also appears in the status of the path to the host, so that output
+// need not repeat it.
 func (x *Exclusion) IsShownAsPath() bool {
 	shown := []eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}
 	return slices.Contains(shown, eligibility.Reason(x.Reason))

@@ -8,10 +8,11 @@ package flowtable
 type slab struct {
 	entries []Entry
 	buckets []bucket
-	twins   []Key
+	twins   []Key // each entry's second key, if it has one
 }
 
-func newSlab(entries, buckets int, _ bool) (slab, error) {
+// newSlab allocates on Go's heap. It ignores sparse, which matters only for mapped memory.
+func newSlab(entries, buckets int, sparse bool) (slab, error) {
 	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets), twins: make([]Key, entries)}, nil
 }
 

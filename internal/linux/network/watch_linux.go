@@ -14,11 +14,12 @@ import (
 )
 
 const (
-	// resyncPeriod is how long a change can go unnoticed if the kernel sends no notification of it. A repair lists all
-	// addresses and interfaces, so if it takes longer than quickResync the period grows in proportion, up to
-	// maxResyncBackoff times.
-	resyncPeriod     = 10 * time.Second
-	quickResync      = time.Millisecond
+	// resyncPeriod is how long a change can go unnoticed if the kernel sends no notification of it.
+	resyncPeriod = 10 * time.Second
+	// A repair lists all addresses and interfaces, which is slow if there are many. After a repair that took n times
+	// quickResync, the period is n times as long.
+	quickResync = time.Millisecond
+	// maxResyncBackoff limits the factor by which the period grows.
 	maxResyncBackoff = 30
 	// debouncePeriod lets a burst of changes pass before they are handled: replacing a route
 	// begins with removing it.
@@ -27,7 +28,7 @@ const (
 	maxDebounce = time.Second
 )
 
-// Watch calls repair when those of the host's interfaces, addresses or routes have changed that concern the router,
+// Watch calls repair after a change to an interface, address or route that concerns the router,
 // and now and then in any case. It logs repair's errors, and tries again after 10 s. It returns when ctx is done, which is
 // not an error, or when repair returns os.ErrClosed. Call it once.
 func (h *Host) Watch(ctx context.Context, repair func() error) error {
@@ -61,14 +62,14 @@ func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, chang
 			h.cfg.Log.Warn("the network has changed, and the repair failed: it will be tried again", "err", err)
 			wait = resyncPeriod
 		default:
-			backoff := max(time.Since(began)/quickResync, 1)
-			wait = resyncPeriod * min(backoff, maxResyncBackoff)
+			factor := max(int64(time.Since(began)/quickResync), 1)
+			wait = resyncPeriod * time.Duration(min(factor, maxResyncBackoff))
 		}
 	}
 }
 
-// forwardNotifications signals changed after each relevant notification of the kernel, and when some were lost. It
-// returns after two other errors in a row, which mean that the socket is closed.
+// forwardNotifications signals changed after each relevant notification of the kernel, and when some were lost
+// (ENOBUFS). Two errors in a row other than ENOBUFS mean that the socket is closed, and make it return.
 func forwardNotifications(receive func() (relevant bool, err error), changed chan<- struct{}) {
 	for failed := 0; failed < 2; {
 		relevant, err := receive()

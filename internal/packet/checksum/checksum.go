@@ -25,9 +25,9 @@ import (
 func Sum(b []byte, initial uint32) uint32 {
 	var acc, other, carries, carry uint64
 	for len(b) >= 64 {
-		acc, carry = add32(acc, b)
+		acc, carry = add32Bytes(acc, b)
 		carries += carry
-		other, carry = add32(other, b[32:])
+		other, carry = add32Bytes(other, b[32:])
 		carries += carry
 		b = b[64:]
 	}
@@ -41,14 +41,14 @@ func Sum(b []byte, initial uint32) uint32 {
 	acc += carry // cannot overflow: the tail has at most 56 bits, so acc is small if it carried
 
 	acc = acc>>32 + acc&0xffffffff
-	acc = acc>>32 + acc&0xffffffff
+	acc = acc>>32 + acc&0xffffffff // again, since the first fold may carry
 	sum := bits.ReverseBytes16(Fold(uint32(acc)))
 	low, over := bits.Add32(initial, uint32(sum), 0)
 	return low + over
 }
 
-// add32 adds the first 32 bytes of b to acc, and returns the carry separately.
-func add32(acc uint64, b []byte) (sum, carry uint64) {
+// add32Bytes adds the first 32 bytes of b to acc, and returns the carry separately.
+func add32Bytes(acc uint64, b []byte) (sum, carry uint64) {
 	_ = b[31]
 	acc, carry = bits.Add64(acc, binary.LittleEndian.Uint64(b), 0)
 	acc, carry = bits.Add64(acc, binary.LittleEndian.Uint64(b[8:]), carry)
@@ -90,19 +90,19 @@ func Fold(sum uint32) uint16 {
 // address in its v4-mapped form of 16 bytes gives an equal sum, since 0xFFFF is a zero in
 // ones' complement arithmetic.
 func Pseudo(src, dst []byte, proto uint8, length uint32) uint32 {
-	return Sum(src, Sum(dst, length>>16+length&0xffff+uint32(proto)))
+	return Sum(src, Sum(dst, (length>>16)+(length&0xffff)+uint32(proto)))
 }
 
 // Update16 returns the checksum field of a packet in which one aligned 16-bit word, old, has been replaced by new (RFC
 // 1624, equation 3). In UDP a field of 0 must stay 0, and the result needs [NonZero].
-func Update16(sum, old, new uint16) uint16 {
-	return ^Fold(uint32(^sum) + uint32(^old) + uint32(new))
+func Update16(field, old, new uint16) uint16 {
+	return ^Fold(uint32(^field) + uint32(^old) + uint32(new))
 }
 
 // Update is [Update16] for a run of bytes, such as an address. Both runs start at an even
 // offset in the packet and have an even length, but may differ in length.
-func Update(sum uint16, old, new []byte) uint16 {
-	return Update16(sum, Fold(Sum(old, 0)), Fold(Sum(new, 0)))
+func Update(field uint16, old, new []byte) uint16 {
+	return Update16(field, Fold(Sum(old, 0)), Fold(Sum(new, 0)))
 }
 
 // NonZero returns the value to store in a UDP checksum field for a computed checksum:
