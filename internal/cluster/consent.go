@@ -13,7 +13,9 @@ const (
 // hasConsent reports whether a peer has just said that it does not hear an owner, or no peer could say so.
 func (m *Machine) hasConsent(owner *peer) bool {
 	isCurrent := m.since(owner.detector.secondedAt) < m.cfg.GracePeriod/2
-	return isCurrent || !m.anyPeer(func(p *peer) bool { return p != owner && m.mayConsent(p) })
+	// The last standby need not be asked. Its claim says that it did not hear the owner, and it may have failed, too.
+	mustBeAsked := func(p *peer) bool { return p != owner && !p.claims(owner) && m.mayConsent(p) }
+	return isCurrent || !m.anyPeer(mustBeAsked)
 }
 
 // mayConsent reports whether a peer's router may be running. If its reports have stopped, pings must show that the link

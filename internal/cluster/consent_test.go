@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"fmt"
+	"math/bits"
 	"math/rand/v2"
 	"testing"
 	"time"
@@ -83,6 +84,20 @@ func TestTakeoverWaitsForAPeerThatHasLatelyReported(t *testing.T) {
 	s.stopRouter(s.hosts[1])
 	s.powerOff(s.hosts[0])
 	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
+}
+
+func TestAddressIsPassedOnWhenItsStandbyDies(t *testing.T) {
+	s := newStory(t, 3)
+	owner := s.hosts[0]
+	s.powerOff(owner)
+	s.runFor(time.Minute)
+	standby, last := s.hosts[1], s.hosts[2]
+	if last.kernel.captured != 0 {
+		standby, last = last, standby
+	}
+	s.powerOff(standby)
+	hasBoth := func() bool { return bits.OnesCount64(uint64(last.kernel.captured)) == 2 }
+	require.Less(t, s.timeUntil(time.Minute, hasBoth), 5*time.Second)
 }
 
 func TestGatewayBreaksATieOnlyBetweenNearHosts(t *testing.T) {
