@@ -58,6 +58,7 @@ type peerDevices interface {
 // A flow is redirected only if the dialled address is among this host's Frontends, and the peer has a counterpart of
 // it: the address of the same family at the same position in the peer's Frontends. A peer without Frontends is taken to
 // serve every address.
+// If the peer's Frontends have the dialled address itself, it needs no counterpart, but must be reached by a tunnel.
 //
 // A host that is in no service's snapshot any more is gone, and the
 // clients of its flows are reset. To merely keep new flows away from a host, give it a flag such as lb.Unhealthy.

@@ -103,7 +103,7 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	}
 	gateways, _ := gateway.Defaults(h.nl, []netip.Addr{a}, nil) // without any, the error below has the remedy
 	i := slices.IndexFunc(gateways, func(g gateway.Gateway) bool { return g.Addr.Is4() == a.Is4() })
-	isLoopback := link.Type() != "dummy" // only these two kinds cannot receive
+	isLoopback := link.Type() != "dummy" // canReceive rejects only loopback and dummy interfaces
 	if i < 0 || isLoopback {
 		return nil, fmt.Errorf("address %v of a service is on %s: set interfaces to those that its packets arrive on", a, link.Attrs().Name)
 	}
