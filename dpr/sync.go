@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // This file adds the flows that have begun without this engine, and has the only rule for whose record wins if there
@@ -22,6 +23,10 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	isHostKnown := v.peer(f.Peer) != nil || e.hasInnerTuple(f.Peer)
 	if service == nil || !isHostKnown {
 		return false
+	}
+	isOnlyCounted := f.Proto == TCP && f.Peer == ThisHost && !f.Inner.Client.IsValid()
+	if isOnlyCounted && !e.hasRoomToSpare() {
+		return false // It goes on without an entry, unlike an inherited flow that it might evict.
 	}
 	f.Service = service.Name
 	f.QUIC = service.activeBalancer().QUIC
@@ -41,6 +46,13 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	placingFor := e.firstPlacement.age(e.clock(now))
 	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, placingFor) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
+}
+
+// hasRoomToSpare reports whether more than an eighth of the table is left for new flows, without evicting an open one.
+func (e *Engine) hasRoomToSpare() bool {
+	notOpen := e.table.Count(flowtable.Class(flowstate.Closed)) + e.table.Count(flowtable.Class(flowstate.Embryonic))
+	left := e.table.Cap() - e.table.Len() + notOpen
+	return left > e.table.Cap()/8
 }
 
 // idleTolerance is by how much two hosts' idle times of a flow may differ although they stem from the same datagram.

@@ -106,3 +106,48 @@ func TestShortFlowsTakeExactlyTheFreeRoom(t *testing.T) {
 	}
 	require.Equal(t, map[dpr.Proto]int{dpr.TCP: conns, dpr.UDP: maxFlows - conns}, counts)
 }
+
+// listedSockets is a kernel that has open connections.
+type listedSockets struct {
+	socketsAt
+	list []dpr.FlowKey
+}
+
+func (s listedSockets) List(each func(dpr.FlowKey, bool)) error {
+	for _, c := range s.list {
+		each(c, false)
+	}
+	return nil
+}
+
+func TestOwnConnectionsEvictNoInheritedOnes(t *testing.T) {
+	const maxFlows, translated = 16, 40
+	frontend := netip.MustParseAddrPort("192.0.2.2:80")
+	flow := func(port uint16) dpr.FlowKey {
+		return dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port), Frontend: frontend}
+	}
+	kernel := &answeringTuples{countingTuples: &countingTuples{has: map[steer.Tuple]uint32{}}}
+	sockets := listedSockets{socketsAt: socketsAt{open: map[uint16]bool{}}}
+	earlier := newJournal(kernel, nil, nil)
+	var inherited, known []dpr.FlowKey
+	for i := range uint16(translated) {
+		require.True(t, earlier.Claim(dpr.FlowRecord{Proto: dpr.TCP, FlowKey: flow(5000 + i), Inner: flow(6000 + i)}))
+		inherited = append(inherited, flow(5000+i))
+		sockets.open[6000+i] = true
+		sockets.list = append(sockets.list, flow(7000+i))
+	}
+
+	d := NewFlows(kernel, sockets, sockets)
+	require.NoError(t, d.Load())
+	e, err := d.NewEngine(dpr.Config{MaxFlows: maxFlows, Services: []dpr.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{frontend.Addr()}}}})
+	require.NoError(t, err)
+	defer e.Close()
+	d.Restore(nil)
+	_, err = d.AdoptConnections(func(netip.Addr) bool { return false })
+	require.NoError(t, err)
+	for f := range e.Flows() {
+		known = append(known, f.FlowKey)
+	}
+	require.Subset(t, known, inherited)
+	require.Greater(t, len(known), translated, "the others are adopted while there is room")
+}
