@@ -229,3 +229,21 @@ func TestMoveBehindASourceFilterIsNoted(t *testing.T) {
 		require.Equal(t, isNoted, slices.ContainsFunc(f.list, func(f Finding) bool { return f.What == "takeover" }), mode)
 	}
 }
+
+func TestSettingsAreComparedAmongTheHostsOfAService(t *testing.T) {
+	web := func(port, policy string) Description {
+		return Description{Settings: []status.CommonSetting{
+			{Service: "web", Key: "port", Value: port, Required: true},
+			{Service: "web", Key: "policy", Value: policy},
+		}}
+	}
+	described := map[string]Description{"a": web("80", "stay"), "b": web("80", "stay"), "without the service": {}}
+	require.Empty(t, Summarize(CompareSettings(described)))
+
+	described["c"] = web("81", "rr")
+	found := CompareSettings(described)
+	require.Len(t, found, 2)
+	require.Contains(t, found[0].Text, "port of service web is 80 on a, b, but 81 on c")
+	require.Equal(t, "bad", found[0].Level)
+	require.Equal(t, "note", found[1].Level, "policies may differ on purpose")
+}

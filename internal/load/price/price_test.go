@@ -85,3 +85,23 @@ func TestMeterFollowsItsClients(t *testing.T) {
 	serve(0, 0, 20*time.Second)
 	require.Less(t, meanWait, 10*ms, "and so is one with only an old client")
 }
+
+func TestHistoryTellsPeriodsApart(t *testing.T) {
+	var h History
+	var total Waits
+	serve := func(meanWait float64, length time.Duration) {
+		for range length / time.Second {
+			total.Seconds++
+			total.Conns += 10
+			total.Waited += 10 * meanWait
+			h.Add(total)
+		}
+	}
+	require.Zero(t, h.Last(time.Minute).Mean())
+
+	serve(9, time.Hour)
+	serve(1, 5*time.Minute)
+	serve(0.2, 5*time.Minute)
+	require.InDelta(t, 0.2, h.Last(time.Minute).Mean(), 0.01)
+	require.InDelta(t, 0.6, h.Last(time.Hour).Mean(), 0.01, "only the last ten minutes are kept")
+}
