@@ -12,7 +12,7 @@
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
-// writes docs/EVALUATION.md and its plots, in 37 minutes, or with -short in five.
+// writes docs/EVALUATION.md and its plots, in about 45 minutes, or with -short in five.
 //
 // Exit status: 0 for success, 1 if a measurement failed, the soak found a leak or a fault missed its
 // target, 2 for invalid arguments.
