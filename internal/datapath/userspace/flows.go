@@ -124,6 +124,9 @@ func (d *Flows) adoptAnswered() {
 	}
 	d.wasAway.Store(false)
 	shortFlows, sessions, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
+	if len(shortFlows)+len(sessions) == 0 {
+		return // Packets wait meanwhile, so the table is not walked for nothing.
+	}
 	now := time.Now()
 	usage := d.Engine.Control().Usage()
 	udpRoom := usage[flowcount.UDPFlows].Limit - usage[flowcount.UDPFlows].Used
