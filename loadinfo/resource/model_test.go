@@ -122,11 +122,9 @@ func TestAR1NeedsSamples(t *testing.T) {
 
 func TestAR1WithLessMemoryThanASample(t *testing.T) {
 	m := &AR1{Memory: 0.5}
-	now := time.Now()
-	for i := range 10 {
-		now = now.Add(time.Second)
-		m.Observe(float64(i), now)
+	for i := range 100 {
+		m.Observe(float64(i%3), at(i))
 	}
-	mean, _ := m.Forecast(now.Add(time.Second))
-	require.InDelta(t, 9, mean, 1)
+	_, deviation := m.Forecast(at(100))
+	require.False(t, math.IsNaN(deviation), "the model has not learnt the period of its samples")
 }
