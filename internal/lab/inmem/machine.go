@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
-
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
@@ -112,7 +110,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, l.explain(err)
 	}
-	accepted := &conn{TCPConn: c.(*gonet.TCPConn), host: l.host, ends: fmt.Sprint(c.LocalAddr(), c.RemoteAddr())}
+	accepted := &conn{Conn: c.(*netstack.Conn), host: l.host, ends: fmt.Sprint(c.LocalAddr(), c.RemoteAddr())}
 	accepted.idleSince.Store(new(time.Now()))
 	l.host.accepted.Store(accepted.ends, accepted)
 	return accepted, nil
@@ -124,7 +122,7 @@ func (l *listener) Close() error {
 }
 
 type conn struct {
-	*gonet.TCPConn
+	*netstack.Conn
 	closeMark
 	host      *Host
 	ends      string                    // its key in Host.accepted
@@ -132,7 +130,7 @@ type conn struct {
 }
 
 func (c *conn) Read(b []byte) (int, error) {
-	n, err := c.TCPConn.Read(b)
+	n, err := c.Conn.Read(b)
 	if n > 0 {
 		c.idleSince.Store(nil)
 	}
@@ -142,7 +140,7 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) Write(b []byte) (int, error) {
 	c.idleSince.Store(nil)
 	defer func() { c.idleSince.Store(new(time.Now())) }()
-	return c.TCPConn.Write(b)
+	return c.Conn.Write(b)
 }
 
 // IdleTime is what sockdiag.IdleTime is on Linux.
@@ -156,7 +154,7 @@ func (c *conn) IdleTime() time.Duration {
 func (c *conn) Close() error {
 	c.host.accepted.CompareAndDelete(c.ends, c)
 	c.isClosed.Store(true)
-	return c.TCPConn.Close()
+	return c.Conn.Close()
 }
 
 type packetConn struct {

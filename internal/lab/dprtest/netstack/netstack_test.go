@@ -488,3 +488,42 @@ func BenchmarkTransfer(b *testing.B) {
 		get(b, client, url(f.a, 80, "/blob"))
 	}
 }
+
+// Servers ask a connection for its other end at any time, and never expect nil.
+func TestResetConnectionsKnowTheirOtherEnd(t *testing.T) {
+	for _, f := range families {
+		t.Run(f.name, func(t *testing.T) {
+			l := newLAN()
+			server := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
+			client := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
+			ln, err := server.Listen(80)
+			require.NoError(t, err)
+			defer ln.Close()
+			to := netip.AddrPortFrom(f.a.Addr(), 80)
+			dial := func() net.Conn {
+				conn, err := client.Dial(t.Context(), netip.AddrPort{}, to)
+				require.NoError(t, err)
+				t.Cleanup(func() { conn.Close() })
+				return conn
+			}
+			resetAll := func() {
+				isEstablished := func() bool { return server.stack.Stats().TCP.CurrentEstablished.Value() > 0 }
+				require.Eventually(t, isEstablished, waitLimit, time.Millisecond)
+				client.Abort(func(_, _ netip.AddrPort) bool { return true })
+				require.Eventually(t, func() bool { return !isEstablished() }, waitLimit, time.Millisecond)
+			}
+
+			dial()
+			resetAll() // before the server has accepted it
+			dialled := dial()
+			accepted, err := ln.Accept()
+			require.NoError(t, err)
+			defer accepted.Close()
+			require.Equal(t, dialled.LocalAddr(), accepted.RemoteAddr())
+
+			resetAll()
+			require.Equal(t, dialled.LocalAddr(), accepted.RemoteAddr())
+			require.Equal(t, accepted.LocalAddr(), dialled.RemoteAddr())
+		})
+	}
+}

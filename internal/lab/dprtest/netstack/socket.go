@@ -28,8 +28,34 @@ func (h *Host) Listen(port uint16) (net.Listener, error) {
 		ep.Close()
 		return nil, h.cfg.errorf("TCP port %d: %s", port, err)
 	}
-	return gonet.NewTCPListener(h.stack, &wq, ep), nil
+	return listener{gonet.NewTCPListener(h.stack, &wq, ep)}, nil
 }
+
+type listener struct{ *gonet.TCPListener }
+
+// Accept returns a [*Conn]. It skips the connections that were reset while they waited, as package net does on BSD.
+func (l listener) Accept() (net.Conn, error) {
+	for {
+		c, err := l.TCPListener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		if remote := c.RemoteAddr(); remote != nil {
+			return &Conn{TCPConn: c.(*gonet.TCPConn), remote: remote}, nil
+		}
+		_ = c.Close()
+	}
+}
+
+// A Conn is a TCP connection. Like those of package net, it knows its other end even after it has ended. gVisor's own
+// return nil then, which servers do not expect.
+type Conn struct {
+	*gonet.TCPConn
+	remote net.Addr
+}
+
+// RemoteAddr returns a *net.TCPAddr, and never nil.
+func (c *Conn) RemoteAddr() net.Addr { return c.remote }
 
 // backlog limits the connections that wait to be accepted.
 const backlog = 128
@@ -87,7 +113,7 @@ func (h *Host) Dial(ctx context.Context, local, remote netip.AddrPort) (net.Conn
 	if err != nil {
 		return nil, h.cfg.errorf("dial %v: %w", remote, err)
 	}
-	return c, nil
+	return &Conn{TCPConn: c, remote: net.TCPAddrFromAddrPort(remote)}, nil
 }
 
 // AddAddr gives the host another address to dial from. Its packets must reach the wire by other means. The host cannot
