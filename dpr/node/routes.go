@@ -17,7 +17,7 @@ type route struct {
 	configured int // the MTU of the kernel's route, in bytes
 	mode       dpr.ForwardingMode
 	noRelay    bool          // replies cannot return through this host
-	roundTrip  time.Duration // in whole milliseconds, so that the routes of a LAN do not change with it
+	roundTrip  time.Duration // in whole milliseconds; 0 unless the peer is far
 	isFar      bool
 	allowance  time.Duration // the round-trip time that deadlines allow, in whole milliseconds
 }
@@ -54,7 +54,7 @@ func (w *wiring) measureRoutes() map[string]route {
 			configured: configured,
 			mode:       mode,
 			noRelay:    noRelay,
-			roundTrip:  distance.RoundTrip.Truncate(time.Millisecond),
+			roundTrip:  distance.Proven().Truncate(time.Millisecond),
 			isFar:      distance.IsFar,
 			allowance:  distance.Allowance().Truncate(time.Millisecond),
 		}

@@ -125,6 +125,7 @@ type pathTable struct {
 
 	paths     map[pathKey]*probedPath
 	outdated  bool // results lacks some changes
+	retimed   bool // results lacks new round-trip times, which are not worth a signal
 	bySeq     map[uint32]*probedPath
 	nextRound time.Time // when all paths are probed next
 
@@ -154,7 +155,7 @@ var candidateModes = [...]candidate{
 
 // publish shows the changes to other goroutines.
 func (p *pathTable) publish() {
-	if !p.outdated {
+	if !p.outdated && !p.retimed {
 		return
 	}
 	results := make(map[string][]pathResult)
@@ -174,9 +175,12 @@ func (p *pathTable) publish() {
 			results[key.peer] = append(results[key.peer], result)
 		}
 	}
-	p.outdated = false
 	p.results.Store(&Results{byPeer: results, distances: distances})
-	cadence.Signal(p.changed)
+	if p.outdated {
+		cadence.Signal(p.changed)
+	}
+	p.outdated = false
+	p.retimed = false
 }
 
 // A probe is a segment, the mode in which to send it, and the length to pad it to; 0 means no padding.

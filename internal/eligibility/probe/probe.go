@@ -121,7 +121,7 @@ func (p *Prober) Observe(peers []cluster.Peer, inUse map[string]bool) {
 // Results returns what the probes have found so far.
 func (p *Prober) Results() *Results { return p.table.results.Load() }
 
-// Changed is signalled when there are new Results.
+// Changed is signalled when there are new Results, unless only their round-trip times are new.
 func (p *Prober) Changed() <-chan struct{} { return p.table.changed }
 
 // Run probes the paths to the peers, and replies to their probes, until ctx is done.

@@ -45,9 +45,18 @@ type Distance struct {
 	recent time.Duration // what the last probes have taken, rounded down to a multiple of deadlineSlack
 }
 
+// Proven returns RoundTrip if the peer is far, and otherwise 0. The round trip of a near peer is mostly the lateness of
+// two routers, so it is only shown. If routers acted on its changes, starved ones would make themselves later still.
+func (d Distance) Proven() time.Duration {
+	if !d.IsFar {
+		return 0
+	}
+	return d.RoundTrip
+}
+
 // Allowance returns the round-trip time that a deadline must allow. If the route becomes longer, RoundTrip follows only
 // after many probes. A deadline cannot wait for that, and one that is too long does little harm.
-func (d Distance) Allowance() time.Duration { return max(d.RoundTrip, d.recent) }
+func (d Distance) Allowance() time.Duration { return max(d.Proven(), d.recent) }
 
 // A distanceFilter finds the Distance of one peer, from the probes of all its paths.
 type distanceFilter struct {
@@ -78,7 +87,7 @@ func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 	found := Distance{RoundTrip: least, IsFar: f.judge(least), recent: f.findRecent()}
 	isAboutTheSame := found.IsFar == f.IsFar && agree(least, f.RoundTrip) && agree(found.Allowance(), f.Allowance())
 	if !isFirst && isAboutTheSame {
-		return false // each change makes the node set up its peers again
+		return false // a change may make the node set up its peers again
 	}
 	f.Distance = found
 	return true
@@ -138,7 +147,14 @@ func (t *sendTimes) slotOf(port uint16) *sendTime { return &t[int(port>>2)%len(t
 // timeReply takes a sample from the reply to the probe that was sent from a port.
 func (p *pathTable) timeReply(x *probedPath, port uint16, now time.Time) {
 	sent := x.sent.slotOf(port)
-	if sent.port == port && x.distance.add(sent.at, now) {
+	if sent.port != port {
+		return
+	}
+	wasFar := x.distance.IsFar
+	if x.distance.add(sent.at, now) {
+		p.retimed = true
+	}
+	if x.distance.IsFar != wasFar {
 		p.outdated = true
 	}
 }
