@@ -83,15 +83,25 @@ func (p *successorMarker) release() {
 func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }
 
 // idleTime returns the sockdiag.IdleTime of a connection, or 0 if that is unknown.
-func idleTime(c *net.TCPConn) (idle time.Duration) {
+func idleTime(c *net.TCPConn) time.Duration { return sockdiag.IdleTime(tcpInfo(c)) }
+
+// kernelRoundTrip returns the least round-trip time that the kernel has measured on a connection. It is 0 or more than an
+// hour if that is unknown.
+func kernelRoundTrip(c *net.TCPConn) time.Duration {
+	return time.Duration(tcpInfo(c).Min_rtt) * time.Microsecond
+}
+
+// tcpInfo returns what the kernel knows of a connection. All of it is zero if the connection is closed.
+func tcpInfo(c *net.TCPConn) *unix.TCPInfo {
+	info := new(unix.TCPInfo)
 	raw, err := c.SyscallConn()
 	if err != nil {
-		return 0
+		return info
 	}
-	_ = raw.Control(func(fd uintptr) { // Control fails if the connection is closed.
-		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
-			idle = sockdiag.IdleTime(info)
+	_ = raw.Control(func(fd uintptr) {
+		if known, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
+			info = known
 		}
 	})
-	return idle
+	return info
 }

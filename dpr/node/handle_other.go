@@ -14,12 +14,13 @@ type (
 	successorMarker struct{}
 )
 
-func currentNamespace() namespace         { return namespace{} }
-func (namespace) do(f func() error) error { return f() }
-func (namespace) close()                  {}
-func (*successorMarker) claim()           {}
-func (*successorMarker) release()         {}
-func isRouterRunning() bool               { return false }
-func isSuccessorWaiting() bool            { return false }
-func idleTime(*net.TCPConn) time.Duration { return 0 }
-func isPortInUse(error) bool              { return false }
+func currentNamespace() namespace                { return namespace{} }
+func (namespace) do(f func() error) error        { return f() }
+func (namespace) close()                         {}
+func (*successorMarker) claim()                  {}
+func (*successorMarker) release()                {}
+func isRouterRunning() bool                      { return false }
+func isSuccessorWaiting() bool                   { return false }
+func idleTime(*net.TCPConn) time.Duration        { return 0 }
+func kernelRoundTrip(*net.TCPConn) time.Duration { return 0 }
+func isPortInUse(error) bool                     { return false }

@@ -209,7 +209,7 @@ func (n *router) initParts(first *setup) (err error) {
 		ID:       n.cfg.ID,
 		Keys:     n.cfg.keyring,
 		Listener: n.host.Listener,
-		Dial:     n.host.Dial,
+		Dial:     n.dialPeer,
 		Known:    n.isKnownPeer,
 		Handler:  mux,
 		Log:      log,

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"net"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -30,6 +31,15 @@ func (n *router) shutdownCallTimeout() time.Duration {
 
 // longestRoundTrip returns the round-trip time of the farthest peer.
 func (n *router) longestRoundTrip() time.Duration { return n.prober.Results().LongestRoundTrip() }
+
+// dialPeer connects to a peer's control channel, and tells the prober how long the handshake has taken.
+func (n *router) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	conn, err := n.host.Dial(ctx, to)
+	if socket, isOfKernel := conn.(*net.TCPConn); isOfKernel {
+		n.prober.AddKernelRoundTrip(to, kernelRoundTrip(socket))
+	}
+	return conn, err
+}
 
 // handleCalls connects the paths of the control channel to those who respond.
 func (n *router) handleCalls(mux *http.ServeMux) {

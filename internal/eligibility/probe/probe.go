@@ -13,6 +13,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -59,6 +60,9 @@ type Prober struct {
 	replies     chan header.Packet
 	reflections chan probe
 	alerts      chan string // the peers whose probes have carried an alert
+
+	// kernelRoundTrips has a time.Duration for each node address, until the peer has a path that takes it as a sample.
+	kernelRoundTrips sync.Map
 }
 
 // wired is what SetPeers was last told.
@@ -169,6 +173,7 @@ const maxProbeReplies = 1024
 func (p *Prober) sendProbes() time.Duration {
 	p.receiveReplies() // the probes whose replies still wait in the queue would count as lost
 	p.table.setTargets(p.listTargets())
+	p.takeKernelRoundTrips()
 	probes, wait := p.table.nextProbes(time.Now(), p.logPath)
 	p.sendAll(probes)
 	return wait
@@ -267,6 +272,7 @@ func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list
 			list = append(list, probeTarget{
 				key:    pathKey{peer: m.ID, frontend: frontend},
 				peer:   w.ids[m.ID],
+				node:   m.Node,
 				from:   probeSource(node, frontend),
 				tag:    probeTag(w.key, node, m.Node.Addr()),
 				shared: frontends.PeerHas(m, frontend),

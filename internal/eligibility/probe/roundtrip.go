@@ -1,6 +1,7 @@
 package probe
 
 import (
+	"net/netip"
 	"slices"
 	"time"
 
@@ -15,6 +16,9 @@ import (
 // So a peer is near until it has proved to be far, and one quick reply makes it near again.
 // The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So it is needed only
 // once: the cluster's state machine remembers the verdict while the peer is away, and saves it for the next router.
+//
+// A router that starves from its start on may never reply quickly. But hosts that meet also call each other, and the
+// handshake of that call needs only their kernels. So a quick handshake counts as a quick reply.
 
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
@@ -147,11 +151,33 @@ func (t *sendTimes) slotOf(port uint16) *sendTime { return &t[int(port>>2)%len(t
 // timeReply takes a sample from the reply to the probe that was sent from a port.
 func (p *pathTable) timeReply(x *probedPath, port uint16, now time.Time) {
 	sent := x.sent.slotOf(port)
-	if sent.port != port {
-		return
+	if sent.port == port {
+		p.addSample(x, sent.at, now)
 	}
+}
+
+// AddKernelRoundTrip records the round-trip time that the kernel has measured to a peer's node address. It counts only
+// if it shows that the peer is near.
+func (p *Prober) AddKernelRoundTrip(node netip.AddrPort, roundTrip time.Duration) {
+	if 0 < roundTrip && roundTrip < nearRoundTrip {
+		p.kernelRoundTrips.Store(node, roundTrip)
+	}
+}
+
+// takeKernelRoundTrips turns what AddKernelRoundTrip has recorded into samples.
+func (p *Prober) takeKernelRoundTrips() {
+	now := time.Now()
+	for _, x := range p.table.paths {
+		if roundTrip, isNew := p.kernelRoundTrips.LoadAndDelete(x.node); isNew {
+			p.table.addSample(x, now, now.Add(roundTrip.(time.Duration)))
+		}
+	}
+}
+
+// addSample gives a sample to the filter of a path's peer.
+func (p *pathTable) addSample(x *probedPath, sent, received time.Time) {
 	wasFar := x.distance.IsFar
-	if x.distance.add(sent.at, now) {
+	if x.distance.add(sent, received) {
 		p.retimed = true
 	}
 	if x.distance.IsFar != wasFar {

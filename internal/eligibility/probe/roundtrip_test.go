@@ -77,7 +77,7 @@ func TestDistances(t *testing.T) {
 		{"a slow start", during(0, 3*s, starved, lan), nil, 0},
 		{"starved for a while", during(10*s, 35*s, starved, lan), nil, 0},
 		{"starved for long", during(10*s, 80*s, starved, lan), []time.Duration{80 * s, 82 * s}, 0},
-		{"a cloud", between(2*ms, 3*ms), nil, 2 * ms},
+		{"a cloud", between(2*ms, 3*ms), nil, 0},
 		{"another site", between(30*ms, 31*ms), []time.Duration{2 * s}, 30 * ms},
 		{"just beyond the pace of new probes", between(101*ms, 102*ms), []time.Duration{2 * s}, 101 * ms},
 		{"another continent", between(300*ms, 301*ms), []time.Duration{2 * s}, 300 * ms},
@@ -110,6 +110,43 @@ func TestPeerThatWasFarNeedsNoNewProof(t *testing.T) {
 		p.setTargets(targets)
 		changes, _ := probeWithDelay(t, p, func(time.Duration) time.Duration { return roundTrip })
 		require.Equal(t, want, changes)
+	}
+}
+
+func TestQuickHandshakeShowsThatAPeerIsNear(t *testing.T) {
+	starvedAtFirst := func(at time.Duration) time.Duration {
+		if at < 20*time.Second {
+			return 40 * ms
+		}
+		return ms
+	}
+	for handshake, staysNear := range map[time.Duration]bool{ms / 10: true, 40 * ms: false, 0: false} {
+		f := newFixture(web)
+		f.report(offerOf("web", "192.0.2.2"))
+		f.AddKernelRoundTrip(f.b.Node, handshake)
+		f.takeKernelRoundTrips() // the call that verifies a peer comes before its paths
+		f.table.setTargets(f.listTargets())
+		f.takeKernelRoundTrips()
+		changes, _ := probeWithDelay(t, f.table, starvedAtFirst)
+		require.Equal(t, staysNear, len(changes) == 0, "a handshake of %v: %v", handshake, changes)
+	}
+}
+
+func TestOnlyAVerdictOnDistanceWakesTheNode(t *testing.T) {
+	for roundTrip, wakes := range map[time.Duration]bool{3 * ms: false, 30 * ms: true} {
+		p := newTestTable("b")
+		_, results := probeWithDelay(t, p, func(at time.Duration) time.Duration {
+			if at > time.Minute {
+				return roundTrip
+			}
+			select {
+			case <-p.changed: // the path is new
+			default:
+			}
+			return ms
+		})
+		require.Equal(t, roundTrip, results.Distances()["b"].RoundTrip)
+		require.Equal(t, wakes, len(p.changed) > 0, roundTrip)
 	}
 }
 

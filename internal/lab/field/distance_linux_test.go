@@ -20,6 +20,16 @@ var distanceSituations = []situation{
 		name: "cloud-idle", arrange: func(s *site) { s.rentMachines(allApart(0)) },
 	},
 	{
+		// Routers that starve reply late to probes, but their kernels accept calls at once.
+		name: "late-routers", hosts: 2, play: keepLatePeerNear,
+		arrange: func(s *site) {
+			s.rentMachines(allApart(30 * time.Millisecond))
+			for _, end := range []string{"sport", "dport"} {
+				s.gateway.shell("ip rule add priority 1 ipproto tcp " + end + " 6080 lookup main")
+			}
+		},
+	},
+	{
 		name: "sites-room", hosts: 2, play: stayWhileThereIsRoom,
 		arrange: func(s *site) {
 			s.rentMachines(allApart(30 * time.Millisecond))
@@ -41,6 +51,15 @@ var distanceSituations = []situation{
 		name: "sites-far-trial", warns: []string{logtest.Rescues}, play: readmitFarPeer,
 		arrange: func(s *site) { s.rentMachines(allApart(200 * time.Millisecond)) },
 	},
+}
+
+// keepLatePeerNear requires that h1 knows the true round trip, and so spreads even idle connections.
+func keepLatePeerNear(s *site) {
+	if !s.control {
+		status, _ := s.host(1).carom("status")
+		require.Regexp(s.t, ` [0-3]\.\d ms to h2`, status)
+	}
+	holdConnections(s)
 }
 
 // stayWhileThereIsRoom opens many connections and UDP flows at h1. None waits, so none is worth a detour until h1 drains.
