@@ -85,10 +85,9 @@ func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }
 // idleTime returns the sockdiag.IdleTime of a connection, or 0 if that is unknown.
 func idleTime(c *net.TCPConn) time.Duration { return sockdiag.IdleTime(tcpInfo(c)) }
 
-// kernelRoundTrip returns the least round-trip time that the kernel has measured on a connection. It is 0 or more than an
-// hour if that is unknown.
+// kernelRoundTrip returns the round-trip time that the kernel has measured on a connection, or 0 if it has none.
 func kernelRoundTrip(c *net.TCPConn) time.Duration {
-	return time.Duration(tcpInfo(c).Min_rtt) * time.Microsecond
+	return time.Duration(tcpInfo(c).Rtt) * time.Microsecond
 }
 
 // tcpInfo returns what the kernel knows of a connection. All of it is zero if the connection is closed.

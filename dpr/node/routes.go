@@ -48,13 +48,13 @@ func (w *wiring) measureRoutes() map[string]route {
 		if mode != dpr.L2 {
 			mtu -= header.TunnelOverhead(at.Is6())
 		}
-		distance := probed.Distances()[id]
+		distance := probed.Distances()[id].WithoutNoise()
 		routes[id] = route{
 			mtu:        mtu,
 			configured: configured,
 			mode:       mode,
 			noRelay:    noRelay,
-			roundTrip:  distance.Proven().Truncate(time.Millisecond),
+			roundTrip:  distance.RoundTrip.Truncate(time.Millisecond),
 			isFar:      distance.IsFar,
 			allowance:  distance.Allowance().Truncate(time.Millisecond),
 		}

@@ -35,8 +35,8 @@ func (n *router) longestRoundTrip() time.Duration { return n.prober.Results().Lo
 // dialPeer connects to a peer's control channel, and tells the prober how long the handshake has taken.
 func (n *router) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	conn, err := n.host.Dial(ctx, to)
-	if socket, isOfKernel := conn.(*net.TCPConn); isOfKernel {
-		n.prober.AddKernelRoundTrip(to, kernelRoundTrip(socket))
+	if socket, ok := conn.(*net.TCPConn); ok {
+		n.prober.RecordHandshake(to, kernelRoundTrip(socket))
 	}
 	return conn, err
 }

@@ -125,7 +125,7 @@ func (d *Flows) adoptAnswered() {
 	d.wasAway.Store(false)
 	shortFlows, sessions, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
 	if len(shortFlows)+len(sessions) == 0 {
-		return // Packets wait meanwhile, so the table is not walked for nothing.
+		return // The walk of the table is skipped, since packets wait during it.
 	}
 	now := time.Now()
 	usage := d.Engine.Control().Usage()

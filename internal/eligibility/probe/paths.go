@@ -61,16 +61,16 @@ type pathKey struct {
 type probeTarget struct {
 	key       pathKey
 	peer      dpr.PeerID
-	node      netip.AddrPort // the peer's node address
-	services  []PathStatus   // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
-	from      netip.Addr     // the probes' source, an address of this host
-	tag       uint32         // the acknowledgment number of probes in the mode TunnelAndBack, which names this host
-	shared    bool           // the peer has the frontend, too
-	wasFar    bool           // earlier probes have found the peer far, perhaps those of an earlier router
-	silent    bool           // the peer is silent, so lost probes are expected
-	unused    bool           // the peer has had no flows of this host lately
-	completed uint32         // counts the handshakes of clients on the path
-	missed    uint64         // counts the peer's reports that were lost
+	services  []PathStatus  // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
+	from      netip.Addr    // the probes' source, an address of this host
+	tag       uint32        // the acknowledgment number of probes in the mode TunnelAndBack, which names this host
+	shared    bool          // the peer has the frontend, too
+	wasFar    bool          // earlier probes have found the peer far, perhaps those of an earlier router
+	silent    bool          // the peer is silent, so lost probes are expected
+	unused    bool          // the peer has had no flows of this host lately
+	completed uint32        // counts the handshakes of clients on the path
+	missed    uint64        // counts the peer's reports that were lost
+	handshake time.Duration // how long a new call's TCP handshake with the peer has taken; 0 without one
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
@@ -122,7 +122,7 @@ type candidate struct {
 type pathTable struct {
 	fixedMode dpr.ForwardingMode      // the only mode to try; NoPath allows all
 	results   atomic.Pointer[Results] // what publish has last found
-	changed   chan struct{}           // signalled with new results
+	changed   chan struct{}           // see Prober.Changed
 
 	paths     map[pathKey]*probedPath
 	outdated  bool // results lacks some changes

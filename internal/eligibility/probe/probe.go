@@ -61,8 +61,7 @@ type Prober struct {
 	reflections chan probe
 	alerts      chan string // the peers whose probes have carried an alert
 
-	// kernelRoundTrips has a time.Duration for each node address, until the peer has a path that takes it as a sample.
-	kernelRoundTrips sync.Map
+	handshakes sync.Map // the last time.Duration that RecordHandshake has got for each node address
 }
 
 // wired is what SetPeers was last told.
@@ -173,7 +172,6 @@ const maxProbeReplies = 1024
 func (p *Prober) sendProbes() time.Duration {
 	p.receiveReplies() // the probes whose replies still wait in the queue would count as lost
 	p.table.setTargets(p.listTargets())
-	p.takeKernelRoundTrips()
 	probes, wait := p.table.nextProbes(time.Now(), p.logPath)
 	p.sendAll(probes)
 	return wait
@@ -270,16 +268,16 @@ func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list
 		if i < 0 {
 			i = len(list)
 			list = append(list, probeTarget{
-				key:    pathKey{peer: m.ID, frontend: frontend},
-				peer:   w.ids[m.ID],
-				node:   m.Node,
-				from:   probeSource(node, frontend),
-				tag:    probeTag(w.key, node, m.Node.Addr()),
-				shared: frontends.PeerHas(m, frontend),
-				wasFar: peer.Far,
-				silent: m.State == reports.Stale || m.State == reports.Down,
-				unused: !isInUse,
-				missed: m.Missed,
+				key:       pathKey{peer: m.ID, frontend: frontend},
+				peer:      w.ids[m.ID],
+				from:      probeSource(node, frontend),
+				tag:       probeTag(w.key, node, m.Node.Addr()),
+				shared:    frontends.PeerHas(m, frontend),
+				wasFar:    peer.Far,
+				silent:    m.State == reports.Stale || m.State == reports.Down,
+				unused:    !isInUse,
+				missed:    m.Missed,
+				handshake: p.takeHandshake(m.Node),
 			})
 		}
 		list[i].services = append(list[i].services, path)

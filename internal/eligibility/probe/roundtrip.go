@@ -17,8 +17,9 @@ import (
 // The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So it is needed only
 // once: the cluster's state machine remembers the verdict while the peer is away, and saves it for the next router.
 //
-// A router that starves from its start on may never reply quickly. But hosts that meet also call each other, and the
-// handshake of that call needs only their kernels. So a quick handshake counts as a quick reply.
+// While a large cluster starts, its routers may not reply quickly even once. But hosts that meet also call each other, and
+// the TCP handshake of that call needs only their kernels. So a quick handshake is a new peer's first sample. Like any
+// other, it counts until maxSamples have followed. It never overrules a verdict, since a proxy nearby may have answered it.
 
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
@@ -41,7 +42,7 @@ const (
 
 // A Distance says how far a peer is.
 type Distance struct {
-	// RoundTrip is about the least time that probes have lately taken to the peer and back.
+	// RoundTrip is about the least time that packets have lately taken to the peer and back.
 	RoundTrip time.Duration
 	// IsFar says that the peer has proved to be so far that redirects have a price.
 	IsFar bool
@@ -49,18 +50,18 @@ type Distance struct {
 	recent time.Duration // what the last probes have taken, rounded down to a multiple of deadlineSlack
 }
 
-// Proven returns RoundTrip if the peer is far, and otherwise 0. The round trip of a near peer is mostly the lateness of
-// two routers, so it is only shown. If routers acted on its changes, starved ones would make themselves later still.
-func (d Distance) Proven() time.Duration {
+// WithoutNoise returns the Distance with a RoundTrip of 0 if the peer is near. A near peer's round trip is mostly the
+// lateness of two routers. If they set up their peers again whenever it changes, they would be later still.
+func (d Distance) WithoutNoise() Distance {
 	if !d.IsFar {
-		return 0
+		d.RoundTrip = 0
 	}
-	return d.RoundTrip
+	return d
 }
 
 // Allowance returns the round-trip time that a deadline must allow. If the route becomes longer, RoundTrip follows only
 // after many probes. A deadline cannot wait for that, and one that is too long does little harm.
-func (d Distance) Allowance() time.Duration { return max(d.Proven(), d.recent) }
+func (d Distance) Allowance() time.Duration { return max(d.RoundTrip, d.recent) }
 
 // A distanceFilter finds the Distance of one peer, from the probes of all its paths.
 type distanceFilter struct {
@@ -151,33 +152,11 @@ func (t *sendTimes) slotOf(port uint16) *sendTime { return &t[int(port>>2)%len(t
 // timeReply takes a sample from the reply to the probe that was sent from a port.
 func (p *pathTable) timeReply(x *probedPath, port uint16, now time.Time) {
 	sent := x.sent.slotOf(port)
-	if sent.port == port {
-		p.addSample(x, sent.at, now)
+	if sent.port != port {
+		return
 	}
-}
-
-// AddKernelRoundTrip records the round-trip time that the kernel has measured to a peer's node address. It counts only
-// if it shows that the peer is near.
-func (p *Prober) AddKernelRoundTrip(node netip.AddrPort, roundTrip time.Duration) {
-	if 0 < roundTrip && roundTrip < nearRoundTrip {
-		p.kernelRoundTrips.Store(node, roundTrip)
-	}
-}
-
-// takeKernelRoundTrips turns what AddKernelRoundTrip has recorded into samples.
-func (p *Prober) takeKernelRoundTrips() {
-	now := time.Now()
-	for _, x := range p.table.paths {
-		if roundTrip, isNew := p.kernelRoundTrips.LoadAndDelete(x.node); isNew {
-			p.table.addSample(x, now, now.Add(roundTrip.(time.Duration)))
-		}
-	}
-}
-
-// addSample gives a sample to the filter of a path's peer.
-func (p *pathTable) addSample(x *probedPath, sent, received time.Time) {
 	wasFar := x.distance.IsFar
-	if x.distance.add(sent, received) {
+	if x.distance.add(sent.at, now) {
 		p.retimed = true
 	}
 	if x.distance.IsFar != wasFar {
@@ -192,7 +171,25 @@ func (p *pathTable) filterOf(to *probeTarget) *distanceFilter {
 			return x.distance
 		}
 	}
-	return &distanceFilter{Distance: Distance{IsFar: to.wasFar}}
+	f := &distanceFilter{Distance: Distance{IsFar: to.wasFar}}
+	wasHandshakeQuick := 0 < to.handshake && to.handshake < nearRoundTrip
+	if wasHandshakeQuick && !to.wasFar {
+		f.samples = []time.Duration{to.handshake}
+		f.RoundTrip = to.handshake
+	}
+	return f
+}
+
+// RecordHandshake records how long the kernel's TCP handshake with a peer's node address has taken; 0 means unknown.
+func (p *Prober) RecordHandshake(node netip.AddrPort, took time.Duration) {
+	p.handshakes.Store(node, took)
+}
+
+// takeHandshake returns and forgets what RecordHandshake has recorded for an address, or returns 0.
+func (p *Prober) takeHandshake(node netip.AddrPort) time.Duration {
+	recorded, _ := p.handshakes.LoadAndDelete(node)
+	took, _ := recorded.(time.Duration)
+	return took
 }
 
 // needsTiming reports whether a path gets further probes between its rounds, which only measure the round trip. Until
@@ -202,10 +199,10 @@ func (x *probedPath) needsTiming() bool {
 	return x.best != nil && !x.silent && x.distance.needsSamples()
 }
 
-// Distances returns the distance of each peer that has replied to a probe, by its ID. Do not change the map.
+// Distances returns the distance of each peer that has replied, by its ID. Do not change the map.
 func (r *Results) Distances() map[string]Distance { return r.distances }
 
-// DistanceTo returns the distance of a peer, which is known once the peer has replied to a probe. If probing is off,
+// DistanceTo returns the distance of a peer, which is known once the peer has replied. If probing is off,
 // all peers are taken to be near.
 func (r *Results) DistanceTo(peer string) (d Distance, isKnown bool) {
 	d, hasReplied := r.distances[peer]

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -77,7 +78,7 @@ func TestDistances(t *testing.T) {
 		{"a slow start", during(0, 3*s, starved, lan), nil, 0},
 		{"starved for a while", during(10*s, 35*s, starved, lan), nil, 0},
 		{"starved for long", during(10*s, 80*s, starved, lan), []time.Duration{80 * s, 82 * s}, 0},
-		{"a cloud", between(2*ms, 3*ms), nil, 0},
+		{"a cloud", between(2*ms, 3*ms), nil, 2 * ms},
 		{"another site", between(30*ms, 31*ms), []time.Duration{2 * s}, 30 * ms},
 		{"just beyond the pace of new probes", between(101*ms, 102*ms), []time.Duration{2 * s}, 101 * ms},
 		{"another continent", between(300*ms, 301*ms), []time.Duration{2 * s}, 300 * ms},
@@ -120,15 +121,22 @@ func TestQuickHandshakeShowsThatAPeerIsNear(t *testing.T) {
 		}
 		return ms
 	}
-	for handshake, staysNear := range map[time.Duration]bool{ms / 10: true, 40 * ms: false, 0: false} {
+	for name, tt := range map[string]struct {
+		handshake         time.Duration
+		wasFar, staysNear bool
+	}{
+		"quick":                   {handshake: ms / 10, staysNear: true},
+		"close to the threshold":  {handshake: 45 * ms / 10},
+		"unknown":                 {},
+		"quick, but proved wrong": {handshake: ms / 10, wasFar: true},
+	} {
 		f := newFixture(web)
 		f.report(offerOf("web", "192.0.2.2"))
-		f.AddKernelRoundTrip(f.b.Node, handshake)
-		f.takeKernelRoundTrips() // the call that verifies a peer comes before its paths
+		f.Observe([]cluster.Peer{{Member: f.b, Reporting: true, Far: tt.wasFar}}, nil)
+		f.RecordHandshake(f.b.Node, tt.handshake)
 		f.table.setTargets(f.listTargets())
-		f.takeKernelRoundTrips()
 		changes, _ := probeWithDelay(t, f.table, starvedAtFirst)
-		require.Equal(t, staysNear, len(changes) == 0, "a handshake of %v: %v", handshake, changes)
+		require.Equal(t, tt.staysNear, len(changes) == 0, "%s: %v", name, changes)
 	}
 }
 

@@ -92,7 +92,7 @@ var (
 	descPeers     = NewDesc("peers", "Other hosts of the cluster.", "state")
 	descAge       = NewDesc("peer_report_age_seconds", "Age of the peer's last report.", "peer")
 	descPath      = NewDesc("peer_path_ok", "Whether the peer replies to connections that are redirected to it, according to the probes of all frontends.", "service", "peer")
-	descRoundTrip = NewDesc("peer_round_trip_seconds", "The least time that probes have lately taken to the peer and back.", "peer")
+	descRoundTrip = NewDesc("peer_round_trip_seconds", "The least time that packets have lately taken to the peer and back.", "peer")
 	descPeerConns = NewDesc("peer_connections", "Established connections that the peer serves, according to its last report.", "service", "peer")
 )
 

@@ -99,7 +99,7 @@ type Status struct {
 	RouteMTU map[string]int
 	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
 	Paths map[string][]probe.PathStatus
-	// Distances says how far each peer is that has replied to a probe, by its ID.
+	// Distances says how far each peer is that has replied, by its ID.
 	Distances map[string]probe.Distance
 }
 

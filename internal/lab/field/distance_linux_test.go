@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -25,7 +26,7 @@ var distanceSituations = []situation{
 		arrange: func(s *site) {
 			s.rentMachines(allApart(30 * time.Millisecond))
 			for _, end := range []string{"sport", "dport"} {
-				s.gateway.shell("ip rule add priority 1 ipproto tcp " + end + " 6080 lookup main")
+				s.gateway.shell(fmt.Sprintf("ip rule add priority 1 ipproto tcp %s %d lookup main", end, gue.Port))
 			}
 		},
 	},
@@ -53,13 +54,12 @@ var distanceSituations = []situation{
 	},
 }
 
-// keepLatePeerNear requires that h1 knows the true round trip, and so spreads even idle connections.
+// keepLatePeerNear requires that h1 knows the true round trip from the start.
 func keepLatePeerNear(s *site) {
 	if !s.control {
 		status, _ := s.host(1).carom("status")
 		require.Regexp(s.t, ` [0-3]\.\d ms to h2`, status)
 	}
-	holdConnections(s)
 }
 
 // stayWhileThereIsRoom opens many connections and UDP flows at h1. None waits, so none is worth a detour until h1 drains.
