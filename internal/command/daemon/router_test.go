@@ -71,6 +71,7 @@ type testRouter struct {
 	t    *testing.T
 	url  string
 	hup  chan os.Signal
+	wait func() error // returns when the router has ended
 	stop func() error
 }
 
@@ -94,7 +95,8 @@ func startOn(t *testing.T, settings string, open opener) *testRouter {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- r.run(ctx, r.hup) }()
-	r.stop = sync.OnceValue(func() error { cancel(); return <-done })
+	r.wait = sync.OnceValue(func() error { return <-done })
+	r.stop = func() error { cancel(); return r.wait() }
 	t.Cleanup(func() { r.stop() })
 	return r
 }
@@ -241,8 +243,7 @@ func TestIdleConnections(t *testing.T) {
 func TestHealthAfterTheEnd(t *testing.T) {
 	r := start(t, goodSettings)
 	r.kernel.Close() // as when the TUN is gone
-	require.Eventually(t, func() bool { return r.node.Status().Alone != nil }, time.Minute, time.Millisecond)
-	require.ErrorContains(t, r.stop(), "a device was closed")
+	require.ErrorContains(t, r.wait(), "a device was closed")
 	w := httptest.NewRecorder()
 	r.httpHandler().ServeHTTP(w, httptest.NewRequest("GET", "/healthz", nil))
 	require.Equal(t, http.StatusServiceUnavailable, w.Code)
