@@ -62,7 +62,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 		require.Equal(t, conns, a.node.Control().Status().Engine.Open["b"][service])
 		served.abort(t)
 		eventually(t, "all are known to be gone", func() bool { return a.node.Control().Status().Engine.Open["b"][service] == 0 })
-		require.GreaterOrEqual(t, a.node.Control().Status().FlowQueries.Gone, uint64(conns))
+		eventually(t, "all are counted", func() bool { return a.node.Control().Status().FlowQueries.Gone >= uint64(conns) })
 	})
 }
 

@@ -58,7 +58,9 @@ func TestForgedTunnelPackets(t *testing.T) {
 		before, received := a.node.Control().Status(), snmp(t, a.Host, "Tcp:", "InSegs")
 		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), right))
 		eventually(t, "the kernel has got it", func() bool { return snmp(t, a.Host, "Tcp:", "InSegs") > received })
-		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Control().Status().DatapathStats.FromPeers)
+		eventually(t, "it is counted", func() bool {
+			return a.node.Control().Status().DatapathStats.FromPeers == before.DatapathStats.FromPeers+1
+		})
 	})
 }
 

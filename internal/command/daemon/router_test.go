@@ -243,6 +243,7 @@ func TestIdleConnections(t *testing.T) {
 func TestHealthAfterTheEnd(t *testing.T) {
 	r := start(t, goodSettings)
 	r.kernel.Close() // as when the TUN is gone
+	defer time.AfterFunc(time.Minute, func() { r.stop() }).Stop()
 	require.ErrorContains(t, r.wait(), "a device was closed")
 	w := httptest.NewRecorder()
 	r.httpHandler().ServeHTTP(w, httptest.NewRequest("GET", "/healthz", nil))
