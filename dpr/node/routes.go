@@ -19,7 +19,7 @@ type route struct {
 	noRelay    bool          // replies cannot return through this host
 	roundTrip  time.Duration // in whole milliseconds; 0 unless the peer is far
 	isFar      bool
-	allowance  time.Duration // the round-trip time that deadlines allow, in whole milliseconds
+	allowance  time.Duration // the round-trip time that the engine's deadlines allow; coarse unless the peer is far
 }
 
 // priced returns what the route's price depends on.
