@@ -14,8 +14,8 @@ import (
 // of many samples counts. And it scatters, while a distance gives the same time again and again.
 //
 // So a peer is near until it has proved to be far, and one quick reply makes it near again.
-// The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So it is needed only
-// once: the cluster's state machine remembers the verdict while the peer is away, and saves it for the next router.
+// The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So the cluster's
+// state machine remembers the verdict while the peer is away. The next router inherits it if pinned state stays behind.
 //
 // While a large cluster starts, its routers may not reply quickly even once. But hosts that meet also call each other, and
 // the TCP handshake of that call needs only their kernels. So a quick handshake is a new peer's first sample. Like any
