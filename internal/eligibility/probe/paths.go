@@ -122,7 +122,7 @@ type candidate struct {
 type pathTable struct {
 	fixedMode dpr.ForwardingMode      // the only mode to try; NoPath allows all
 	results   atomic.Pointer[Results] // what publish has last found
-	changed   chan struct{}           // see Prober.Changed
+	changed   chan struct{}           // signalled with new results, unless only round-trip times are new
 
 	paths     map[pathKey]*probedPath
 	outdated  bool // results lacks some changes
