@@ -11,11 +11,20 @@ type binder struct {
 	sender  sender
 }
 
-// bindFlow binds a new flow to a host, sends its first packet there, and returns who serves it. If there is no room for
+// bindFlow binds a flow to a host, sends its packet there, and returns who serves it. If there is no room for
 // an entry, that is this host. If this host must not serve it, the flow is refused.
-func (bd *binder) bindFlow(p *Packet, j *job, peer PeerID, isRelayed bool) PeerID {
-	peer, isRepeated, isBound := bd.engine.store.bind(bd, p, j, peer, isRelayed)
+//
+// former is the binding that the flow leaves, or nil if it has none.
+func (bd *binder) bindFlow(p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) PeerID {
+	if former != nil && former.entry != nil { // the flow is locked, so none of its packets can miss the entry
+		bd.unbindFlow(j, former)
+		former = nil
+	}
+	peer, isRepeated, isBound := bd.engine.store.bind(bd, p, j, former, peer, isRelayed)
 	if !isBound {
+		if former != nil {
+			bd.unbindFlow(j, former)
+		}
 		if bd.balancer.LocalExcluded && !bd.isDirect(j) {
 			bd.refuseFlow(p, j)
 			return ThisHost
@@ -52,8 +61,7 @@ func (bd *binder) unbindFlow(j *job, b *binding) {
 // rebindOpenFlow binds a flow to another peer, with which its client has completed the handshake, and sends the client's
 // packet there.
 func (bd *binder) rebindOpenFlow(p *Packet, j *job, b *binding, peer PeerID) {
-	bd.unbindFlow(j, b)
-	bd.bindFlow(p, j, peer, false)
+	bd.bindFlow(p, j, b, peer, false)
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
 		j.shard.Move(entry, flowtable.Class(bd.tracker.openState(entry)), bd.millis)
 	}

@@ -134,6 +134,8 @@ type flowRecord struct {
 	// IsFirstNews (not promised) says that a peer lists the flow in its first sync with a router that has inherited no
 	// flows.
 	IsFirstNews bool
+	// Former (not promised) is the record, as Find has filled it in, whose place the flow takes. It is nil for a new flow.
+	Former *FlowRecord
 	// QUIC (not promised) says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
 	// IDLen (not promised) is the length of these IDs in bytes, or 0 while that is unknown.
@@ -154,6 +156,9 @@ type offload interface {
 	// device that it came from. If a flow with the same key exists, the new one goes to the same host: Install then
 	// changes f.Peer. known says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of
 	// room or of a path to the peer, it is served here.
+	//
+	// If the existing flow is f.Former, the new one replaces it in one step, and does not count as known. A packet that
+	// found no flow in between would go to this host's stack, which would reset the client. Unless ok, f.Former stays.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find (not promised) reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
 	// State, Idle, ISN, ResetEarlier, Generation, Relayed, SeenReply and IDLen.
@@ -167,7 +172,7 @@ type offload interface {
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.
 	Flows() iter.Seq[FlowRecord]
-	// Delete (not promised) removes a flow, unless a new one has begun on its ports.
+	// Delete (not promised) removes a flow, unless it has moved to another host or a new one has begun on its ports.
 	Delete(f *FlowRecord)
 	// Counters (not promised) returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,

@@ -33,7 +33,7 @@ func (offloadStore) findOffloaded(bd *binder, j *job) *binding {
 	return nil
 }
 
-func (o offloadStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
+func (o offloadStore) bind(bd *binder, p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	isTCP := j.hdr.Proto == header.ProtoTCP
 	if peer == ThisHost && isTCP && !isRelayed { // the kernel has its socket
 		return ThisHost, false, false
@@ -41,6 +41,9 @@ func (o offloadStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed
 	f := flowRecordOf(j)
 	f.Peer = peer
 	f.Relayed = isRelayed
+	if former != nil {
+		f.Former = &former.FlowRecord
+	}
 	if bd.balancer.QUIC {
 		f.QUIC = true
 		f.IDLen = j.idLen
@@ -95,10 +98,14 @@ func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key, replace
 	if isKnown && !replaces(&known) {
 		return true
 	}
+	f.Former = nil
 	if isKnown {
-		o.Delete(&known)
+		f.Former = &known
 	}
 	_, ok := o.Install(f)
+	if isKnown && !ok {
+		o.Delete(&known)
+	}
 	return ok
 }
 

@@ -233,3 +233,49 @@ func TestQueriesAboutEndedFlowsAreBatched(t *testing.T) {
 		require.Empty(t, c.kernel.flows, "the last ones do not wait")
 	}
 }
+
+// While the kernel lacks a flow, it gives the client's packets to this host's stack, which resets the connection.
+func TestOffloadedFlowStaysInTheKernelWhileItMoves(t *testing.T) {
+	leaveH2 := func(h handshake) {
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+		h.send(syn, 1000, 0)
+		h.after(160 * time.Millisecond)
+	}
+	for name, tt := range map[string]struct {
+		move func(h handshake)
+		to   string
+	}{
+		"away from a silent peer": {leaveH2, "h3"},
+		"back to that peer": {func(h handshake) {
+			leaveH2(h)
+			h.fromNetwork(h.accept(1 << 30))
+			h.send(ack, 1001, 78)
+			require.EqualValues(h.t, 1, h.Stats().Redispatched)
+		}, "h2"},
+		"to the peer that lists it": {func(h handshake) {
+			f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: h.from, Frontend: h.to}, Peer: h.PeerID("h3")}
+			require.True(h.t, h.AddFlow(&f, h.now))
+		}, "h3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newOffloadFixture(t)
+			h := handshake{c.fixture, client, vip}
+			h.send(syn, 1000, 0)
+			require.Equal(t, 1, c.openFlows("h2", "web"))
+
+			tt.move(h)
+			require.Equal(t, c.PeerID(tt.to), c.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].Peer)
+			require.Zero(t, c.kernel.deleted)
+		})
+	}
+}
+
+func TestRefusedFlowThatComesHomeLeavesTheKernel(t *testing.T) {
+	c := newOffloadFixture(t)
+	h := handshake{c.fixture, client, vip}
+	h.send(syn, 1000, 0)
+	h.fromNetwork(h.reset(refusalWindow))
+	require.Len(t, c.kernel.flows, 1)
+	require.Len(t, h.after(0), 1)
+	require.Empty(t, c.kernel.flows)
+}

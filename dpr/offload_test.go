@@ -27,6 +27,7 @@ type fakeOffload struct {
 	names    map[dpr.PeerID]string
 	answered netip.AddrPort // a client to which this host has replied
 	listing  func()         // if set, it runs before flows are listed
+	deleted  int            // how many flows Delete has removed
 }
 
 type offloadedFlow struct {
@@ -42,8 +43,11 @@ func newFakeOffload() *fakeOffload {
 
 func (k *fakeOffload) Install(f *dpr.FlowRecord) (known, ok bool) {
 	if have := k.flows[f.FlowKey]; have != nil {
-		f.Peer = have.Peer
-		return true, true
+		if f.Former == nil {
+			f.Peer = have.Peer
+			return true, true
+		}
+		k.remove(have)
 	}
 	if len(k.flows) == k.room {
 		return false, false
@@ -86,9 +90,14 @@ func (k *fakeOffload) Flows() iter.Seq[dpr.FlowRecord] {
 
 func (k *fakeOffload) Delete(f *dpr.FlowRecord) {
 	if have := k.flows[f.FlowKey]; have != nil && have.Proto == f.Proto {
-		delete(k.flows, f.FlowKey)
-		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
+		k.remove(have)
+		k.deleted++
 	}
+}
+
+func (k *fakeOffload) remove(f *offloadedFlow) {
+	delete(k.flows, f.FlowKey)
+	k.Counters(k.names[f.Peer], f.Service).Open.Add(-1)
 }
 
 func (k *fakeOffload) Counters(host, service string) *flowcount.Counters {

@@ -22,7 +22,7 @@ func (o *opener) openTCP(p *Packet, j *job) {
 	}
 	defer o.engine.handshakes.release(s)
 	s.purpose = at.purpose
-	o.dispatchSYN(p, j, s, at.peer, at.isSupervised)
+	o.dispatchSYN(p, j, s, nil, at.peer, at.isSupervised)
 }
 
 // openUnsavedTCP handles a first SYN for which the table of handshakes has no room.
@@ -37,12 +37,12 @@ func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
 	if at.peer != ThisHost {
 		stripSYNData(p, j.hdr)
 	}
-	o.binder.bindFlow(p, j, at.peer, false)
+	o.binder.bindFlow(p, j, nil, at.peer, false)
 }
 
 // dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is supervised, the host's
-// reply and the client's ACK pass the engine.
-func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSupervised bool) {
+// reply and the client's ACK pass the engine. former is the binding of the last try, or nil for the first.
+func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, peer PeerID, isSupervised bool) {
 	if peer != ThisHost {
 		stripSYNData(p, j.hdr)
 	}
@@ -53,7 +53,7 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSup
 	canRelay := peer == ThisHost || !o.view.peer(peer).noRelay
 	isRelayed := needsSupervision && canRelay
 
-	host := o.binder.bindFlow(p, j, peer, isRelayed)
+	host := o.binder.bindFlow(p, j, former, peer, isRelayed)
 	s.addTry(host, o.view.completedHandshakes(j.key, host))
 	o.countTry(j, s)
 
@@ -89,7 +89,7 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	if o.balancer.QUIC {
 		o.placer.recordID(p, j, at.peer, j.idLen)
 	}
-	o.binder.bindFlow(p, j, at.peer, false)
+	o.binder.bindFlow(p, j, nil, at.peer, false)
 	if j.idLen == 0 {
 		return
 	}

@@ -18,7 +18,8 @@ type flowStore interface {
 	findOffloaded(bd *binder, j *job) *binding
 	// bind stores a new flow, sends its packet, and returns who serves it. isRepeated says that the flow was stored
 	// already, and that the earlier choice stands. Unless isBound, the packet has no verdict, and is left to this host.
-	bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool)
+	// former is nil, or a binding without an entry, which is replaced if isBound.
+	bind(bd *binder, p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool)
 	// hasReplied reports whether this host has replied to an unbound UDP flow, as it does while the kernel fails open.
 	hasReplied(bd *binder, j *job) bool
 	// serveHere gives the packet of an unbound flow to this host's stack.
@@ -47,7 +48,7 @@ func (tableStore) Delete(*FlowRecord)                   {}
 // hasReplied knows of no reply, since adoptAnsweredFlow has given an entry to each flow that had one.
 func (tableStore) hasReplied(*binder, *job) bool { return false }
 
-func (s tableStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
+func (s tableStore) bind(bd *binder, p *Packet, j *job, _ *binding, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	// While a SYN waited for the engine, the kernel may have served a copy.
 	if bd.view.peer(peer) == nil || s.engine.hasServedSYN(j) {
 		return ThisHost, false, false

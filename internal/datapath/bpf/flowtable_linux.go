@@ -107,6 +107,11 @@ func (t *flowTable) addWith(key *datapathFlowKey, update func() error) error {
 	return nil
 }
 
+// replace changes a flow in one step. It fails if the flow is not there.
+func (t *flowTable) replace(key *datapathFlowKey, f *datapathFlow) error {
+	return t.rawMapCall(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_EXIST)
+}
+
 // remove fails if the flow is not there.
 func (t *flowTable) remove(key *datapathFlowKey) error {
 	err := t.entries.Delete(key)

@@ -2,6 +2,7 @@ package bpf
 
 import (
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -20,6 +21,55 @@ func TestKnownFlowKeepsThePorts(t *testing.T) {
 		known, ok := r.flows.Install(f)
 		require.Equal(t, []any{true, true, l2Peer}, []any{known, ok, f.Peer}, was)
 	}
+}
+
+func TestFlowMovesInOneStep(t *testing.T) {
+	r := newRig(t)
+	r.config.MaxFlows = 1 // a move needs no room
+	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
+	require.True(t, r.installs(r.flow(1, l2Peer)))
+
+	var isDone atomic.Bool
+	var reader sync.WaitGroup
+	misses := 0
+	reader.Go(func() {
+		for !isDone.Load() {
+			if !r.flows.Find(r.flow(1, 0)) {
+				misses++
+			}
+		}
+	})
+	defer isDone.Store(true)
+	for _, peer := range slices.Repeat([]dpr.PeerID{l2Peer, tunnelPeer}, 500) {
+		next := r.flow(1, peer)
+		next.Former = r.flow(1, 0)
+		require.True(t, r.flows.Find(next.Former))
+		known, ok := r.flows.Install(next)
+		require.Equal(t, []any{false, true, peer}, []any{known, ok, next.Peer})
+	}
+	isDone.Store(true)
+	reader.Wait()
+
+	require.Zero(t, misses)
+	require.Equal(t, 1, r.progs.flows.size())
+	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
+	require.EqualValues(t, 1, r.flows.Counters("2", "web").Open.Load())
+}
+
+// A peer may respond that it has no such connection after the flow has moved on, within the same tick.
+func TestRecordOfAnotherHostChangesNoFlow(t *testing.T) {
+	r := newRig(t).start(testPeer(l2Peer), testPeer(tunnelPeer))
+	outdated := r.flow(1, tunnelPeer)
+	require.True(t, r.installs(outdated))
+	require.True(t, r.flows.Find(outdated))
+	outdated.Peer = l2Peer
+
+	r.flows.Delete(outdated)
+	next := r.flow(1, l2Peer)
+	next.Former = outdated
+	known, _ := r.flows.Install(next)
+	require.True(t, known)
+	require.Equal(t, tunnelPeer, next.Peer)
 }
 
 func TestFullMapOfFlows(t *testing.T) {

@@ -92,8 +92,9 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	_, ok = m.Install(&f)
 	require.True(t, ok)
 	key := keyOf(&f)
-	f.Generation, f.Peer = lookUp[datapathFlow](t, m.flows.entries, &key).Since+1, 0
+	f.Generation = lookUp[datapathFlow](t, m.flows.entries, &key).Since + 1
 	m.Delete(&f)
+	f.Peer = 0
 	require.True(t, m.Find(&f), "that was about another connection on these ports")
 	require.Equal(t, l2Peer, f.Peer)
 	for range m.Flows() {

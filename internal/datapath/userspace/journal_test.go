@@ -14,11 +14,11 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
-// countingTuples is a kernel that counts its deletions.
+// countingTuples is a kernel that records its deletions.
 type countingTuples struct {
 	TupleSet
 	has     map[steer.Tuple]uint32
-	deleted int
+	deleted []steer.Tuple
 }
 
 func (c *countingTuples) Add(t steer.Tuple, value uint32) bool {
@@ -28,7 +28,7 @@ func (c *countingTuples) Add(t steer.Tuple, value uint32) bool {
 
 func (c *countingTuples) Delete(t steer.Tuple) {
 	delete(c.has, t)
-	c.deleted++
+	c.deleted = append(c.deleted, t)
 }
 
 func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
@@ -44,7 +44,7 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	require.True(t, j.Claim(f))
 	j.flushRelease()
 	require.Len(t, kernel.has, 2)
-	require.Zero(t, kernel.deleted)
+	require.Empty(t, kernel.deleted)
 
 	j.Release(f)
 	f.Inner.Client = netip.MustParseAddrPort("192.0.2.1:50000")
@@ -56,6 +56,29 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	j.Release(f)
 	j.flushRelease()
 	require.Empty(t, kernel.has)
+}
+
+// While the kernel lacks a client's tuple, it gives the client's packets to this host's stack, which resets the connection.
+func TestClientsTupleStaysWhileItsFlowMoves(t *testing.T) {
+	ends := dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80")}
+	here := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Inner: ends}
+	atH2 := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Peer: 2}
+	atH3 := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Peer: 3}
+	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
+	j := newJournal(kernel, nil, nil)
+	j.setPeers([]dpr.Peer{{ID: 2, Name: "h2"}, {ID: 3, Name: "h3"}})
+
+	former := atH2
+	require.True(t, j.Claim(former))
+	for _, next := range []dpr.FlowRecord{atH3, here, atH2, atH3} {
+		j.Release(former)
+		require.True(t, j.Claim(next))
+		j.flushRelease()
+		former = next
+	}
+	request := tcpID(ends).request()
+	require.NotContains(t, kernel.deleted, request)
+	require.Equal(t, map[steer.Tuple]uint32{request: j.redirectedValue(3)}, kernel.has)
 }
 
 func (c *countingTuples) All() (map[steer.Tuple]uint32, error) { return maps.Clone(c.has), nil }
