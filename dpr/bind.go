@@ -16,7 +16,7 @@ type binder struct {
 //
 // former is the binding that the flow leaves, or nil if it has none.
 func (bd *binder) bindFlow(p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) PeerID {
-	if former != nil && former.entry != nil { // the flow is locked, so none of its packets can miss the entry
+	if former != nil && former.entry != nil { // only an Offload replaces a flow in one step
 		bd.unbindFlow(j, former)
 		former = nil
 	}

@@ -98,11 +98,11 @@ func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key, replace
 	if isKnown && !replaces(&known) {
 		return true
 	}
-	f.Former = nil
+	next := *f
 	if isKnown {
-		f.Former = &known
+		next.Former = &known
 	}
-	_, ok := o.Install(f)
+	_, ok := o.Install(&next)
 	if isKnown && !ok {
 		o.Delete(&known)
 	}

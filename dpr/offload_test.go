@@ -43,7 +43,7 @@ func newFakeOffload() *fakeOffload {
 
 func (k *fakeOffload) Install(f *dpr.FlowRecord) (known, ok bool) {
 	if have := k.flows[f.FlowKey]; have != nil {
-		if f.Former == nil {
+		if f.Former == nil || f.Former.Peer != have.Peer {
 			f.Peer = have.Peer
 			return true, true
 		}
@@ -89,7 +89,7 @@ func (k *fakeOffload) Flows() iter.Seq[dpr.FlowRecord] {
 }
 
 func (k *fakeOffload) Delete(f *dpr.FlowRecord) {
-	if have := k.flows[f.FlowKey]; have != nil && have.Proto == f.Proto {
+	if have := k.flows[f.FlowKey]; have != nil && have.Proto == f.Proto && have.Peer == f.Peer {
 		k.remove(have)
 		k.deleted++
 	}

@@ -2,7 +2,6 @@ package bpf
 
 import (
 	"slices"
-	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -27,30 +26,31 @@ func TestFlowMovesInOneStep(t *testing.T) {
 	r := newRig(t)
 	r.config.MaxFlows = 1 // a move needs no room
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
-	require.True(t, r.installs(r.flow(1, l2Peer)))
-
-	var isDone atomic.Bool
-	var reader sync.WaitGroup
-	misses := 0
-	reader.Go(func() {
-		for !isDone.Load() {
-			if !r.flows.Find(r.flow(1, 0)) {
-				misses++
-			}
-		}
-	})
-	defer isDone.Store(true)
-	for _, peer := range slices.Repeat([]dpr.PeerID{l2Peer, tunnelPeer}, 500) {
+	require.True(t, r.installs(r.flow(1, tunnelPeer)))
+	moveTo := func(peer dpr.PeerID) {
 		next := r.flow(1, peer)
 		next.Former = r.flow(1, 0)
 		require.True(t, r.flows.Find(next.Former))
 		known, ok := r.flows.Install(next)
 		require.Equal(t, []any{false, true, peer}, []any{known, ok, next.Peer})
 	}
-	isDone.Store(true)
-	reader.Wait()
 
-	require.Zero(t, misses)
+	misses := make(chan int, 1)
+	go func() {
+		n := 0
+		for range 20_000 {
+			if !r.flows.Find(r.flow(1, 0)) {
+				n++
+			}
+		}
+		misses <- n
+	}()
+	for isRead := true; isRead; isRead = len(misses) == 0 {
+		moveTo(l2Peer)
+		moveTo(tunnelPeer)
+	}
+
+	require.Zero(t, <-misses)
 	require.Equal(t, 1, r.progs.flows.size())
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 	require.EqualValues(t, 1, r.flows.Counters("2", "web").Open.Load())
