@@ -118,6 +118,9 @@ func (bd *binder) endSupervision(j *job, b *binding) {
 	}
 	if b.entry == nil {
 		bd.unbindFlow(j, b)
+		// A repeated SYN may be behind the ACK in the queue. Without an entry it would open a new flow, and the kernel
+		// would send the ACK to that flow's peer.
+		j.shard.Insert(j.key, *j.hash, bd.millis, new(localPendingEntry(b.ISN)))
 		return
 	}
 	bd.engine.setTwinFlag(b.entry, flagRelayed, false)

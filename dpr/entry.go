@@ -65,6 +65,11 @@ func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
 	return flowtable.Start{Class: flowtable.Class(flowstate.Embryonic), Peer: uint32(peer), Word: h.Seq, Seq: h.Seq + segmentLen(h)}
 }
 
+// localPendingEntry returns the entry that keeps the repetitions of a SYN on this host, if an Offload has no such flow.
+func localPendingEntry(isn uint32) flowtable.Start {
+	return flowtable.Start{Class: flowtable.Class(flowstate.LocalPending), Peer: uint32(ThisHost), Word: isn, Seq: isn + 1}
+}
+
 // A tcpFlow is the entry of a TCP flow.
 type tcpFlow struct{ *flowtable.Entry }
 

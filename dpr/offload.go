@@ -74,7 +74,7 @@ func (offloadStore) serveHere(bd *binder, p *Packet, j *job) {
 	}
 	start := initialEntry(j.hdr, ThisHost)
 	if j.hdr.Proto == header.ProtoTCP {
-		start.Class = flowtable.Class(flowstate.LocalPending)
+		start = localPendingEntry(j.hdr.Seq)
 	}
 	if entry := j.shard.Insert(j.key, *j.hash, bd.millis, &start); entry != nil {
 		bd.view.countOpen(entry)

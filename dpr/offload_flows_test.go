@@ -279,3 +279,23 @@ func TestRefusedFlowThatComesHomeLeavesTheKernel(t *testing.T) {
 	require.Len(t, h.after(0), 1)
 	require.Empty(t, c.kernel.flows)
 }
+
+// A client's timer may repeat its SYN just when the SYN-ACK arrives, and the ACK may overtake that SYN. The engine reads
+// both before the kernel gets the ACK back. If it took the SYN for a new flow, the ACK would go to a peer.
+func TestSYNBehindTheACKDoesNotMoveARescuedFlow(t *testing.T) {
+	c := newOffloadFixture(t)
+	h := handshake{c.fixture, client, vip}
+	ends := dpr.FlowKey{Client: client, Frontend: vip}
+	h.send(syn, 1000, 0)
+	h.send(syn, 1000, 0)
+	h.after(160 * time.Millisecond)
+	require.EqualValues(t, 1, c.Stats().Redispatched)
+	c.kernel.answered = client
+
+	require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1).Verdict)
+	h.send(syn, 1000, 0)
+	require.Empty(t, c.kernel.flows)
+
+	h.send(syn, 5000, 0)
+	require.Equal(t, c.PeerID("h2"), c.kernel.flows[ends].Peer, "the next connection on these ports is balanced")
+}
