@@ -158,7 +158,8 @@ type offload interface {
 	// room or of a path to the peer, it is served here.
 	//
 	// If the existing flow is f.Former, the new one replaces it in one step, and does not count as known. A packet that
-	// found no flow in between would go to this host's stack, which would reset the client. Unless ok, f.Former stays.
+	// found no flow in between would go to this host's stack, which would reset the client.
+	// If Install fails, the caller has to delete f.Former.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find (not promised) reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
 	// State, Idle, ISN, ResetEarlier, Generation, Relayed, SeenReply and IDLen.

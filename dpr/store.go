@@ -18,7 +18,7 @@ type flowStore interface {
 	findOffloaded(bd *binder, j *job) *binding
 	// bind stores a new flow, sends its packet, and returns who serves it. isRepeated says that the flow was stored
 	// already, and that the earlier choice stands. Unless isBound, the packet has no verdict, and is left to this host.
-	// If isBound, the flow has replaced former, which is nil or has no entry.
+	// former must be nil or have no entry. If isBound, the flow has replaced it.
 	bind(bd *binder, p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool)
 	// hasReplied reports whether this host has replied to an unbound UDP flow, as it does while the kernel fails open.
 	hasReplied(bd *binder, j *job) bool

@@ -1,7 +1,9 @@
 package bpf
 
 import (
+	"runtime"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -45,15 +47,44 @@ func TestFlowMovesInOneStep(t *testing.T) {
 		}
 		misses <- n
 	}()
-	for isRead := true; isRead; isRead = len(misses) == 0 {
+	for {
 		moveTo(l2Peer)
 		moveTo(tunnelPeer)
+		if len(misses) > 0 {
+			break
+		}
 	}
 
 	require.Zero(t, <-misses)
 	require.Equal(t, 1, r.progs.flows.size())
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 	require.EqualValues(t, 1, r.flows.Counters("2", "web").Open.Load())
+}
+
+func TestDeletionDuringAMoveSparesTheMovedFlow(t *testing.T) {
+	r := newRig(t).start(testPeer(l2Peer), testPeer(tunnelPeer))
+	for range 5000 {
+		former := r.flow(1, l2Peer)
+		require.True(t, r.installs(former))
+		require.True(t, r.flows.Find(former))
+		next := r.flow(1, tunnelPeer)
+		next.Former = former
+
+		var hasBegun atomic.Bool
+		var deletion sync.WaitGroup
+		deletion.Go(func() {
+			hasBegun.Store(true)
+			r.flows.Delete(former)
+		})
+		for !hasBegun.Load() {
+			runtime.Gosched()
+		}
+		require.True(t, r.installs(next))
+		deletion.Wait()
+
+		require.True(t, r.flows.Find(next))
+		r.flows.Delete(next)
+	}
 }
 
 // A peer may respond that it has no such connection after the flow has moved on, within the same tick.
