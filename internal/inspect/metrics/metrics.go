@@ -47,7 +47,7 @@ var (
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
 		"service", "outcome")
 	descOpen      = NewDesc("redirected_flows", "Open flows that the peer serves for this host.", "service", "peer")
-	descFlows     = NewDesc("flows", "Entries of the engine's table, without the flows that are offloaded to the kernel.", "state")
+	descFlows     = NewDesc("flows", "Flows that the router tracks, including those that are offloaded to the kernel.", "state")
 	descTableFull = NewDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, for example because the flow table was full.")
 	descTableUsed = NewDesc("table_usage_ratio", "The share that is in use of a table whose size follows max_flows.", "table")
 	descPeerGone  = NewDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
