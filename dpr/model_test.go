@@ -23,6 +23,7 @@ type modelFlow struct {
 	host         string // the host that serves it
 	isn          uint32
 	resetEarlier bool
+	wasExcused   bool   // a SYN has followed such a reset
 	next         uint32 // the next sequence number from the client
 	counted      bool
 	socketGone   bool
@@ -91,6 +92,13 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 	return f.host
 }
 
+// mayBeRescued reports whether a packet is the second SYN that follows the reset of an earlier connection. The engine
+// then tries another host, which is no rule of the table: TestSYNAfterTheClientsResetIsNoSignOfLoss has that case.
+func (f *modelFlow) mayBeRescued(flags dprtest.Flags) bool {
+	opens := flags&(syn|ack|rst|dprtest.FIN) == syn
+	return opens && f.state == "embryonic" && f.resetEarlier && f.wasExcused
+}
+
 // follow updates the state, as the section on the table of flows says.
 func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 	open := f.state == "established" || f.state == "unconfirmed"
@@ -106,6 +114,7 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 		}
 		if f.state == "embryonic" {
 			f.next = seq + 1
+			f.wasExcused = f.wasExcused || f.resetEarlier
 		}
 		if open || f.state == "embryonic" {
 			f.isn, f.resetEarlier = seq, false
@@ -215,6 +224,9 @@ func (m *machine) send(t *rapid.T) {
 	seq := m.seq(t, from)
 	payload := rapid.SampledFrom([]int{0, 0, 1, 100}).Draw(t, "payload")
 	choice := rapid.SampledFrom([]string{"h2", "h3"}).Draw(t, "choice")
+	if f := m.flows[from]; f != nil && f.mayBeRescued(flags) {
+		return
+	}
 	b.choose(choice)
 	p := packet(dprtest.TCP(from, vip, dprtest.Options{Flags: flags, Seq: seq, Ack: 1, Payload: make([]byte, payload)}))
 	pkts := []dpr.Packet{p}
