@@ -50,8 +50,7 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 	// A persistent client moves to another host when its ACK comes, so that must be seen.
 	mayMoveClient := s.movesClient && o.placer.proposeHost(j, peer)
 	needsSupervision := isSupervised || mayMoveClient || o.placer.mayBeGuest(j, peer)
-	canRelay := peer == ThisHost || !o.view.peer(peer).noRelay
-	isRelayed := needsSupervision && canRelay
+	isRelayed := needsSupervision && o.view.canSupervise(peer)
 
 	host := o.binder.bindFlow(p, j, former, peer, isRelayed)
 	s.addTry(host, o.view.completedHandshakes(j.key, host))
@@ -66,6 +65,12 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 	default:
 		s.enter(stageSent, o.now)
 	}
+}
+
+// canSupervise reports whether a host's replies can pass this host.
+func (v *view) canSupervise(host PeerID) bool {
+	to := v.peer(host)
+	return to == nil || !to.noRelay // a flow without a peer is served here
 }
 
 // openUDP handles the first datagram of a flow.

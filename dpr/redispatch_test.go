@@ -283,6 +283,34 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 	}
 }
 
+// A peer's repeated SYN-ACK may get through just when the flow leaves that peer. The engine must then see the ACK.
+func TestSYNLeavesAReplyingPeerOnlyForAHostThatCanBeSupervised(t *testing.T) {
+	for name, noRelay := range map[string]bool{"h3 has a tunnel": false, "h3 has none": true} {
+		t.Run(name, func(t *testing.T) {
+			eachFamily(t, func(t *testing.T, h handshake) {
+				require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", NoRelay: noRelay}}))
+				h.setFlags(map[string]lb.Flags{"h1": lb.Draining})
+				h.send(syn, 1000, 0)
+				h.send(syn, 1000, 0)
+				h.fromPeer("h2", h.accept(77))
+				for range 3 {
+					h.after(time.Second)
+					h.send(syn, 1000, 0)
+				}
+
+				if next := h.after(0)[0]; noRelay {
+					require.Equal(t, dpr.ToStack, next.Verdict)
+					h.fromNetwork(h.accept(1 << 30))
+				} else {
+					h.requireForward(next, "h3")
+					h.fromPeer("h3", h.accept(1<<30))
+				}
+				h.requireForward(h.send(ack, 1001, 78), "h2")
+			})
+		})
+	}
+}
+
 // BPF has checked a relayed reply's sender before the reply waits in the engine's queue, so the reply may be outdated.
 func TestQueuedReplyIsNotTakenForTheNextHosts(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
