@@ -69,8 +69,8 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 
 // canSupervise reports whether a host's replies can pass this host.
 func (v *view) canSupervise(host PeerID) bool {
-	to := v.peer(host)
-	return to == nil || !to.noRelay // a flow without a peer is served here
+	to := v.peer(host) // nil for this host, and for a peer that is gone, whose flow would stay here
+	return to == nil || !to.noRelay
 }
 
 // openUDP handles the first datagram of a flow.

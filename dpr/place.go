@@ -41,6 +41,8 @@ const (
 	preferByLoad preference = iota
 	// preferThisHost takes this host if it is eligible. It needs no path, and the client may have waited already.
 	preferThisHost
+	// preferSupervised is preferThisHost, but takes a peer that cannot be supervised only if no other host is left.
+	preferSupervised
 	// onlyThisHost takes no peer.
 	onlyThisHost
 )
@@ -65,8 +67,17 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 	if canTryLocal && isLastTry {
 		return ThisHost, true
 	}
-	if canTryLocal && prefers == preferThisHost && c.localIsEligible() {
+	if canTryLocal && prefers != preferByLoad && c.localIsEligible() {
 		return ThisHost, true
+	}
+	if prefers == preferSupervised {
+		unsupervised := slices.DeleteFunc(slices.Clone(c.peers), pl.view.canSupervise)
+		if peer, found := pl.chooseAlternative(j, append(unsupervised, tried...)); found {
+			return peer, true
+		}
+		if canTryLocal {
+			return ThisHost, true
+		}
 	}
 	if peer, found := pl.chooseAlternative(j, tried); found {
 		return peer, true

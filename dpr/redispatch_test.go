@@ -284,13 +284,36 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 }
 
 // A peer's repeated SYN-ACK may get through just when the flow leaves that peer. The engine must then see the ACK.
-func TestSYNLeavesAReplyingPeerOnlyForAHostThatCanBeSupervised(t *testing.T) {
-	for name, noRelay := range map[string]bool{"h3 has a tunnel": false, "h3 has none": true} {
+func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
+	for name, tt := range map[string]struct {
+		h1, h4 lb.Flags
+		then   func(h handshake, next dpr.Packet)
+	}{
+		"a peer with a tunnel": {h1: lb.Draining, then: func(h handshake, next dpr.Packet) {
+			h.requireForward(next, "h4")
+			h.fromPeer("h4", h.accept(1<<30))
+			h.requireForward(h.send(ack, 1001, 78), "h2")
+		}},
+		"or else this host": {h1: lb.Draining, h4: lb.Unhealthy, then: func(h handshake, next dpr.Packet) {
+			require.Equal(h.t, dpr.ToStack, next.Verdict)
+			h.fromNetwork(h.accept(1 << 30))
+			h.requireForward(h.send(ack, 1001, 78), "h2")
+		}},
+		"unless none is left": {h1: lb.Unhealthy, h4: lb.Unhealthy, then: func(h handshake, next dpr.Packet) {
+			h.requireForward(next, "h3")
+		}},
+	} {
 		t.Run(name, func(t *testing.T) {
 			eachFamily(t, func(t *testing.T, h handshake) {
-				require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", NoRelay: noRelay}}))
-				h.setFlags(map[string]lb.Flags{"h1": lb.Draining})
-				h.send(syn, 1000, 0)
+				require.NoError(t, h.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", NoRelay: true}, {Name: "h4"}}))
+				require.NoError(t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: []lb.Host{
+					{ID: "h1", Weight: 1, Flags: lb.Local | tt.h1},
+					{ID: "h2", Weight: 1},
+					{ID: "h3", Weight: 1},
+					{ID: "h4", Weight: 1, Flags: tt.h4},
+				}}, nil, h.now))
+				h.requireForward(h.send(syn, 1000, 0), "h2")
+				h.choose("h3")
 				h.send(syn, 1000, 0)
 				h.fromPeer("h2", h.accept(77))
 				for range 3 {
@@ -298,14 +321,9 @@ func TestSYNLeavesAReplyingPeerOnlyForAHostThatCanBeSupervised(t *testing.T) {
 					h.send(syn, 1000, 0)
 				}
 
-				if next := h.after(0)[0]; noRelay {
-					require.Equal(t, dpr.ToStack, next.Verdict)
-					h.fromNetwork(h.accept(1 << 30))
-				} else {
-					h.requireForward(next, "h3")
-					h.fromPeer("h3", h.accept(1<<30))
-				}
-				h.requireForward(h.send(ack, 1001, 78), "h2")
+				sent := h.after(0)
+				require.Len(t, sent, 1)
+				tt.then(h, sent[0])
 			})
 		})
 	}
