@@ -119,7 +119,7 @@ func (bd *binder) endSupervision(j *job, b *binding) {
 	if b.entry == nil {
 		bd.unbindFlow(j, b)
 		// A repeated SYN may be behind the ACK in the queue. Without an entry it would open a new flow, and the kernel
-		// would send the ACK to that flow's peer.
+		// would send the ACK to that flow's peer. The entry is not counted as load, and a full table does without it.
 		j.shard.Insert(j.key, *j.hash, bd.millis, new(localPendingEntry(b.ISN)))
 		return
 	}

@@ -23,7 +23,7 @@ type modelFlow struct {
 	host         string // the host that serves it
 	isn          uint32
 	resetEarlier bool
-	wasExcused   bool   // a SYN has followed such a reset
+	wasExcused   bool   // its client has begun the handshake anew, after a reset or with another number
 	next         uint32 // the next sequence number from the client
 	counted      bool
 	socketGone   bool
@@ -92,8 +92,8 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 	return f.host
 }
 
-// mayBeRescued reports whether a packet is the second SYN that follows the reset of an earlier connection. The engine
-// then tries another host, which is no rule of the table: TestSYNAfterTheClientsResetIsNoSignOfLoss has that case.
+// mayBeRescued reports whether a packet begins a handshake anew for the second time, after a reset. The engine may
+// then try another host, which is no rule of the table: TestSYNAfterTheClientsResetIsNoSignOfLoss has that case.
 func (f *modelFlow) mayBeRescued(flags dprtest.Flags) bool {
 	opens := flags&(syn|ack|rst|dprtest.FIN) == syn
 	return opens && f.state == "embryonic" && f.resetEarlier && f.wasExcused
@@ -114,7 +114,7 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 		}
 		if f.state == "embryonic" {
 			f.next = seq + 1
-			f.wasExcused = f.wasExcused || f.resetEarlier
+			f.wasExcused = f.wasExcused || f.resetEarlier || seq != f.isn
 		}
 		if open || f.state == "embryonic" {
 			f.isn, f.resetEarlier = seq, false

@@ -16,7 +16,7 @@ import (
 type flowStore interface {
 	// findOffloaded returns the binding of the offloaded flow that a packet without an entry continues, or nil.
 	findOffloaded(bd *binder, j *job) *binding
-	// bind stores a new flow, sends its packet, and returns who serves it. isRepeated says that the flow was stored
+	// bind stores a flow, sends its packet, and returns who serves it. isRepeated says that the flow was stored
 	// already, and that the earlier choice stands. Unless isBound, the packet has no verdict, and is left to this host.
 	// former must be nil or have no entry. If isBound, the flow has replaced it.
 	bind(bd *binder, p *Packet, j *job, former *binding, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool)
