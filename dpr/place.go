@@ -41,7 +41,8 @@ const (
 	preferByLoad preference = iota
 	// preferThisHost takes this host if it is eligible. It needs no path, and the client may have waited already.
 	preferThisHost
-	// preferSupervised is preferThisHost, but takes a peer that cannot be supervised only if no other host is left.
+	// preferSupervised is preferThisHost, but takes a peer that cannot be supervised only as a last resort, or if it is
+	// the host of a persistent client.
 	preferSupervised
 	// onlyThisHost takes no peer.
 	onlyThisHost
@@ -72,7 +73,8 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 	}
 	if prefers == preferSupervised {
 		unsupervised := slices.DeleteFunc(slices.Clone(c.peers), pl.view.canSupervise)
-		if peer, found := pl.chooseAlternative(j, append(unsupervised, tried...)); found {
+		peer, found := pl.chooseAlternative(j, append(unsupervised, tried...))
+		if found && !pl.guessAbout(j, peer).Ejects() {
 			return peer, true
 		}
 		if canTryLocal {

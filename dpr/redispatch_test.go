@@ -286,8 +286,9 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 // A peer's repeated SYN-ACK may get through just when the flow leaves that peer. The engine must then see the ACK.
 func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 	for name, tt := range map[string]struct {
-		h1, h4 lb.Flags
-		then   func(h handshake, next dpr.Packet)
+		h1, h4  lb.Flags
+		guesses []choice.Guess
+		then    func(h handshake, next dpr.Packet)
 	}{
 		"a peer with a tunnel": {h1: lb.Draining, then: func(h handshake, next dpr.Packet) {
 			h.requireForward(next, "h4")
@@ -298,6 +299,9 @@ func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 			require.Equal(h.t, dpr.ToStack, next.Verdict)
 			h.fromNetwork(h.accept(1 << 30))
 			h.requireForward(h.send(ack, 1001, 78), "h2")
+		}},
+		"before an ejected peer": {h1: lb.Draining, guesses: guessing(choice.NoCompletion, "h4"), then: func(h handshake, next dpr.Packet) {
+			require.Equal(h.t, dpr.ToStack, next.Verdict)
 		}},
 		"unless none is left": {h1: lb.Unhealthy, h4: lb.Unhealthy, then: func(h handshake, next dpr.Packet) {
 			h.requireForward(next, "h3")
@@ -313,6 +317,7 @@ func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 					{ID: "h4", Weight: 1, Flags: tt.h4},
 				}}, nil, h.now))
 				h.requireForward(h.send(syn, 1000, 0), "h2")
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: tt.guesses}))
 				h.choose("h3")
 				h.send(syn, 1000, 0)
 				h.fromPeer("h2", h.accept(77))
