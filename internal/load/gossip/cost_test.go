@@ -21,8 +21,8 @@ import (
 // much as it sends. Package loadinfo has a test with the same name for other ways to send
 // reports:
 //
-//	CAROM_LONG=1 go test ./loadinfo ./loadinfo/gossip -run TestCost -v
-//	CAROM_LONG=1 go test ./loadinfo/gossip -run TestCost -v -timeout 1h -args -hosts 10,100,1000
+//	CAROM_LONG=1 go test ./internal/load/reports ./internal/load/gossip -run TestCost -v
+//	CAROM_LONG=1 go test ./internal/load/gossip -run TestCost -v -timeout 1h -args -hosts 10,100,1000
 func TestCost(t *testing.T) {
 	skip.Long(t, "measures figures of whole clusters")
 	var table strings.Builder

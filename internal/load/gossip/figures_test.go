@@ -26,8 +26,8 @@ var figureHosts = flag.String("hosts", "10", "the sizes of the clusters of TestF
 // Measures whole clusters in memory, in a bubble of time. The results are compared with
 // published models and an independent simulation:
 //
-//	CAROM_LONG=1 go test ./loadinfo/gossip -run TestFigures -v -args -hosts 10,100
-//	CAROM_LONG=1 go test ./loadinfo/gossip -run TestFigures -v -timeout 2h -args -hosts 1000
+//	CAROM_LONG=1 go test ./internal/load/gossip -run TestFigures -v -args -hosts 10,100
+//	CAROM_LONG=1 go test ./internal/load/gossip -run TestFigures -v -timeout 2h -args -hosts 1000
 func TestFigures(t *testing.T) {
 	for _, s := range strings.Split(*figureHosts, ",") {
 		n, err := strconv.Atoi(s)

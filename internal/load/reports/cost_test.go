@@ -22,8 +22,8 @@ var costHosts = flag.String("hosts", "10,1000", "the sizes of the clusters that 
 // measured, and calculated from the length of a report. Package gossip has a test with the
 // same name:
 //
-//	CAROM_LONG=1 go test ./loadinfo ./loadinfo/gossip -run TestCost -v
-//	CAROM_LONG=1 go test ./loadinfo/gossip -run TestCost -v -timeout 1h -args -hosts 10,100,1000
+//	CAROM_LONG=1 go test ./internal/load/reports ./internal/load/gossip -run TestCost -v
+//	CAROM_LONG=1 go test ./internal/load/gossip -run TestCost -v -timeout 1h -args -hosts 10,100,1000
 func TestCost(t *testing.T) {
 	var table strings.Builder
 	w := tabwriter.NewWriter(&table, 0, 0, 2, ' ', tabwriter.AlignRight)
