@@ -18,7 +18,7 @@ import (
 )
 
 // What gossip costs each host of a cluster, measured and calculated. A host receives as
-// much as it sends. Package loadinfo has a test with the same name for other ways to send
+// much as it sends. Package reports has a test with the same name for other ways to send
 // reports:
 //
 //	CAROM_LONG=1 go test ./internal/load/reports ./internal/load/gossip -run TestCost -v
