@@ -157,7 +157,6 @@ func TestSameAddressNewName(t *testing.T) {
 }
 
 func TestPartitionHeals(t *testing.T) {
-	skip.Long(t, "each row plays minutes of a cluster")
 	left := func(a, b byte) map[byte]bool { return map[byte]bool{a: true, b: true} }
 	for name, side := range map[string]map[byte]bool{
 		"1|4, the seed alone": left(1, 1), "1|4": left(5, 5), "2|3": left(1, 2), "2|3, the seed with three": left(4, 5),
