@@ -43,7 +43,9 @@ func TestRelayedReportsAreNotLate(t *testing.T) {
 
 // countLate lets d pass, and counts how often a report becomes late at any host.
 func countLate(hosts []*testHost, d time.Duration) (late, lateWithoutDelay int) {
-	const step = 50 * time.Millisecond
+	// The step does not divide the period or the interval of gossip. If it did, every look would come at the same
+	// moment of a round, and could miss nearly all reports that are late for a short time.
+	const step = 47 * time.Millisecond
 	for range d / step {
 		advance(step)
 		for _, h := range hosts {
