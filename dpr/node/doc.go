@@ -36,10 +36,10 @@ package node
 
 // Where to start reading:
 //
-//   - A Node (handle.go) owns the listeners, and succession.go starts one router after the other for it.
-//   - One loop (loop.go) feeds reports and events to the state machine of package cluster, which decides about
-//     peers and takeovers. wiring.go makes engine, datapath and tunnel match its output, and requests.go
+//   - A Node (node.go) owns the listeners, and node_supervise.go starts one router after the other for it.
+//   - One loop (router_loop.go) feeds reports and events to the state machine of package cluster, which decides about
+//     peers and takeovers. router_wiring.go makes engine, datapath and tunnel match its output, and router_requests.go
 //     does the I/O that it requests.
-//   - A setting goes from Reconfigure to applySetup (reconfigure.go), which calls wire and the other parts in turn.
+//   - A setting goes from Reconfigure to applySetup (router_reconfigure.go), which calls wire and the other parts in turn.
 //   - A report goes from its transport to reports.Table.Receive. That wakes the loop, and updatePickers
-//     (pickers.go) gives a snapshot of the load table to each service's policy.
+//     (router_pickers.go) gives a snapshot of the load table to each service's policy.

@@ -27,9 +27,6 @@ import (
 	"github.com/carom-dpr/carom/internal/util/once"
 	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/internal/util/setting"
-	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A router is one run of a host's router. A [Node] starts and stops it. Its methods may be called from several goroutines.
@@ -275,100 +272,6 @@ func (n *router) attachCounters(s *setup) error {
 	return nil
 }
 
-// publishSelf updates this host's entry in the load table. The caller holds mu.
-func (n *router) publishSelf(s *setup) error {
-	self := s.ownReport()
-	v := n.view.Load()
-	self.Incarnation = n.incarnation
-	self.State = v.state()
-	self.Frontends = v.own.Reportable()
-	n.checkTakeovers()
-	self.NoTakeover = n.noTakeover
-	for i := range self.Services {
-		service := &self.Services[i]
-		service.Conns = n.engine.Control().ServingGauge(service.Name)
-		service.Full = n.tableFull || n.blocked // In both cases, this host cannot serve redirected flows.
-		service.Bridged = n.bridged
-		service.Frontends = v.own.AsReported(service.Frontends)
-		health := n.monitor.Health(service.Name)
-		service.Unhealthy = !health.Healthy
-		service.Slow = health.Slow
-		service.Unchecked = health.Unchecked
-	}
-	var watchable []notices.ServiceConfig
-	for _, service := range s.Services {
-		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: service.Load})
-	}
-	n.notifier.SetServices(watchable)
-	return n.table.SetSelf(self)
-}
-
-// checkTakeovers finds out whether this host may and can take over others, with the addresses that it has now.
-func (n *router) checkTakeovers() {
-	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(n.view.Load().own.Config)
-}
-
-// publishHealth tells the peers at once how this host's servers are. The caller holds mu.
-func (n *router) publishHealth() {
-	for _, s := range n.current.Load().Services {
-		if health := n.monitor.Health(s.Name); !health.Unchecked {
-			n.table.SetHealth(s.Name, health.Healthy, health.Slow)
-		}
-	}
-}
-
-// followHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
-func (n *router) followHealth(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-n.monitor.Changed():
-			n.locked(n.publishHealth)
-		}
-	}
-}
-
-// checkAddrs finds out which addresses of a setup this host has, and reports whether anything has changed. The caller
-// holds mu.
-func (n *router) checkAddrs(s *setup) (changed bool) {
-	was := n.view.Load().own
-	next := was.Next(s.addresses(), n.host.Network, n.cfg.Logger)
-	if next == was {
-		return false
-	}
-	n.publish(func(v *view) { v.own = next })
-	return true
-}
-
-// refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
-// redirected flows. The caller holds mu.
-func (n *router) refreshOwnReport() {
-	wasFull := n.tableFull
-	wasBlocked := n.blocked
-	wasBridged := n.bridged
-
-	stats, err := n.host.Datapath.Stats()
-	s := n.current.Load()
-	addrsChanged := n.checkAddrs(s)
-	n.bridged = n.host.Network.HasBridge()
-	mayStillBeFull := wasFull && err != nil // An error does not show that the table has room again.
-	n.tableFull = stats.Full || mayStillBeFull
-	n.blocked = stats.Blocked != "" // The datapath logs this itself.
-
-	n.fillingTables.update(n.tableUsage(&stats), n.cfg.Logger)
-	switch {
-	case n.tableFull && !wasFull:
-		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
-	case !n.tableFull && wasFull:
-		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	}
-	hasChanged := addrsChanged || n.tableFull != wasFull || n.blocked != wasBlocked || n.bridged != wasBridged
-	if hasChanged {
-		_ = n.publishSelf(s) // This cannot fail, since the setup was valid with all of its addresses.
-	}
-}
-
 // wire makes the engine, the datapath and the tunnel match a setup and the view. The caller holds mu.
 func (n *router) wire(s *setup) error {
 	v := n.view.Load()
@@ -445,59 +348,4 @@ func (n *router) listWorkers() []func(context.Context) error {
 		n.host.Datapath.Run,
 	}
 	return append(workers, n.host.workers...)
-}
-
-// sampleResources measures the host's resources until ctx is done.
-func (n *router) sampleResources(ctx context.Context) error {
-	if n.cfg.Resources == nil {
-		return nil
-	}
-	table := new(loadinfo.Table).Use(n.table)
-	interval := max(n.cfg.Period, minSampleInterval)
-	return n.cfg.Resources.Run(ctx, table, interval)
-}
-
-// minSampleInterval is the minimum time between two resource samples. Sampling costs more than everything else
-// that an idle node does, and usage over shorter intervals says little.
-const minSampleInterval = 2 * time.Second
-
-// runRouter is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
-// if it has closed the device itself.
-func (n *router) runRouter(ctx context.Context) error {
-	router := &dpr.Router{
-		Engine:    n.engine,
-		Stack:     n.prober.Filter(n.host.Device),
-		Tunnel:    n.prober.Filter(n.host.Tunnel),
-		Network:   n.host.Replies,
-		Heartbeat: n.sendHeartbeat,
-		OnBacklog: n.lag.record,
-	}
-	closed := "a device"
-	if n.cfg.TUN != nil {
-		closed = "the TUN " + n.cfg.TUN.Name()
-	}
-	if err := router.Run(ctx); err != nil {
-		return err
-	}
-	return fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed)
-}
-
-// sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces
-// them, since they would go on choosing peers that have failed meanwhile. It must not stop the heartbeat
-// instead: in user space, existing flows need the engine, too.
-func (n *router) sendHeartbeat(now time.Time) {
-	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
-	const slack = time.Second
-	last := n.refreshed.Load()
-	isLoopStuck := last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack
-	if isLoopStuck {
-		for _, s := range n.current.Load().Services {
-			// This fails for a service that is just being added or removed, which does no harm.
-			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now)
-		}
-	}
-	if n.lag.wasBehindWithin(failOpenFor, now) {
-		n.host.Datapath.FailOpen()
-	}
-	n.host.Datapath.Heartbeat()
 }

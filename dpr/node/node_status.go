@@ -3,13 +3,8 @@ package node
 import (
 	"fmt"
 	"iter"
-	"maps"
-	"slices"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/inspect/status"
-	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Status summarizes what a node knows at one moment. The caller owns it. "carom status" and package admin show more.
@@ -141,120 +136,4 @@ func (n *Node) Flows() (iter.Seq[dpr.Flow], error) {
 			}
 		}
 	}, nil
-}
-
-// state returns what this host reports. It is derived and not stored, so that a drain cannot end the joining.
-func (v *view) state() reports.State {
-	switch {
-	case v.drain&StopServing != 0:
-		return reports.Draining
-	case v.joining:
-		return reports.Joining
-	}
-	return reports.Up
-}
-
-// publishState is publish for the facts from which the state follows. It wakes the loop, even if the state stays.
-// The caller holds mu.
-func (n *router) publishState(edit func(*view)) {
-	n.publish(edit)
-	n.table.SetState(n.view.Load().state())
-}
-
-// Status returns the full status, of which [Node.Status] is a summary.
-func (n *router) Status() status.Status {
-	v := n.view.Load()
-	s := status.Status{
-		ID:          n.cfg.ID,
-		State:       v.state(),
-		Joining:     v.joining,
-		Drain:       status.Drain{NoNewFlows: v.drain&StopServing != 0, NoRedirects: v.drain&StopRedirecting != 0},
-		Lost:        v.own.Missed(),
-		Datapath:    string(n.host.datapathKind),
-		Services:    make(map[string]status.ServiceState),
-		Engine:      n.engine.Control().Stats(),
-		Reports:     n.transport.Stats(),
-		Notices:     n.notifier.Stats(),
-		FlowQueries: n.flows.Stats(),
-		Aborted:     n.flows.Aborted(),
-	}
-	now := time.Now()
-	if last := n.lag.last.Load(); last != nil {
-		s.LastBehind = *last
-	}
-	s.DescribeCluster(n.table.Members(now), v.cluster, now)
-	if !n.cfg.NoTakeover {
-		s.NoTakeover = n.standby.WhyUnable(&v.own.Config)
-	}
-	s.NoUsablePeer = !v.hasUsablePeer
-	s.SeparateFloating(n.cfg.Addr)
-	describeTargets(&s, &n.current.Load().Config)
-	s.Started = time.Unix(0, int64(n.incarnation))
-	s.Ignored = n.table.IgnoredHosts(time.Now())
-	s.Settings = status.Settings{
-		Addr:           n.cfg.Addr,
-		ReportPort:     n.cfg.ReportPort,
-		TunnelPort:     n.cfg.TunnelPort,
-		ForwardingMode: n.cfg.ForwardingMode,
-		Gossip:         n.cfg.Transport != nil,
-		MovesAddrs:     n.cfg.MoveAddr != nil,
-		NoTakeover:     n.cfg.NoTakeover,
-		Common:         n.current.Load().listCommon(),
-	}
-	s.Conns = n.usage.count(n.current.Load().Services)
-	s.Exclusions = slices.Clone(v.exclusions)
-	s.Paths = n.prober.Results().Describe(v.own, s.Members)
-	for id, paths := range s.Paths {
-		for i := range paths {
-			if paths[i].OK && v.routes[id].mode == dpr.TunnelAndBack { // real handshakes may have overruled the probes
-				paths[i].Mode = dpr.TunnelAndBack
-			}
-		}
-	}
-	s.Distances = maps.Clone(n.prober.Results().Distances())
-	s.DatapathStats, _ = n.host.Datapath.Stats() // the only error is that the host is closed
-	s.Tables = n.tableUsage(&s.DatapathStats)
-	s.Tunnel = status.Tunnel(n.host.Tunnel.Stats())
-	s.MTU = make(map[string]int)
-	s.RouteMTU = make(map[string]int)
-	for id, w := range v.routes {
-		s.MTU[id] = w.mtu
-		s.RouteMTU[id] = w.configured
-	}
-	for _, service := range n.current.Load().Services {
-		s.Services[service.Name] = status.ServiceState{
-			Addrs:   slices.Clone(service.Addrs),
-			Backup:  slices.Clone(service.Backup),
-			Direct:  slices.Clone(service.Direct),
-			Conns:   n.usage.served(service.Name),
-			Waiting: n.notifier.Waiting(service.Name),
-			Waits:   n.notifier.Waits(service.Name, time.Minute),
-			DryRun:  n.describeDryRun(&service, s.Members),
-			Healthy: n.monitor.Health(service.Name).Healthy,
-		}
-	}
-	s.NoStandby = s.FindObstacle(n.standby.SharesLink)
-	return s
-}
-
-// describeTargets fills in where reports go, and which of the listed peers are unknown.
-func describeTargets(s *status.Status, c *Config) {
-	listed := c.reportTargets()
-	s.Unheard = listUnheard(listed, s.Members, nil)
-	haveAllJoined := len(s.Members) >= max(len(listed), 2)
-	if haveAllJoined && len(s.Unheard) == len(listed) {
-		s.Unheard = nil // the hosts are listed under other addresses, such as their public ones
-	}
-	if c.Transport != nil {
-		return
-	}
-	for _, to := range listed {
-		s.Targets = append(s.Targets, to.Addr().Unmap())
-	}
-}
-
-// Connections implements [inspect.Router]. On a busy host it takes a tenth of a second.
-func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
-	v := n.view.Load()
-	return n.flows.Connections(v.own, v.cluster.Peers)
 }

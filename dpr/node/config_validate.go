@@ -273,3 +273,34 @@ func isValidWeight(w *int) bool {
 	}
 	return 0 <= *w && *w <= maxWeight
 }
+
+// validateKeys checks Keys, and makes the keyring from them.
+func (c *Config) validateKeys() (err error) {
+	c.keyring, err = reports.NewKeyring(c.Keys...)
+	return err
+}
+
+// Validate returns the mistake for which [Start] would fail, as far as it shows without opening anything. It does not
+// check that this host has the addresses and interfaces.
+func (c Config) Validate() error {
+	_, err := c.withValidDefaults()
+	return err
+}
+
+// withValidDefaults is withDefaults with the checks of the parts, so that no mistake is found after the host has changed.
+func (c Config) withValidDefaults() (Config, error) {
+	c, err := c.withDefaults()
+	switch {
+	case err != nil:
+		return c, err
+	case len(c.Peers) == 0 && c.Transport == nil && !c.Addr.IsLoopback():
+		return c, fmt.Errorf("node: %w", setting.Errorf("Peers", "is empty, and IPv6 has no broadcasts: give the peers' addresses or names"))
+	}
+	s := &setup{Config: c}
+	endpoints := slices.DeleteFunc(s.endpoints(), func(s dpr.Service) bool { return s.Port == 0 })
+	forEngine := dpr.Config{Services: endpoints, MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}
+	if err := forEngine.Validate(); err != nil {
+		return c, err
+	}
+	return c, reports.NewTable(reports.TableConfig{}).SetSelf(s.ownReport())
+}

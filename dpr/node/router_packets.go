@@ -1,12 +1,57 @@
 package node
 
 import (
+	"context"
+	"fmt"
 	"log/slog"
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
+
+// runRouter is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
+// if it has closed the device itself.
+func (n *router) runRouter(ctx context.Context) error {
+	router := &dpr.Router{
+		Engine:    n.engine,
+		Stack:     n.prober.Filter(n.host.Device),
+		Tunnel:    n.prober.Filter(n.host.Tunnel),
+		Network:   n.host.Replies,
+		Heartbeat: n.sendHeartbeat,
+		OnBacklog: n.lag.record,
+	}
+	closed := "a device"
+	if n.cfg.TUN != nil {
+		closed = "the TUN " + n.cfg.TUN.Name()
+	}
+	if err := router.Run(ctx); err != nil {
+		return err
+	}
+	return fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed)
+}
+
+// sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces
+// them, since they would go on choosing peers that have failed meanwhile. It must not stop the heartbeat
+// instead: in user space, existing flows need the engine, too.
+func (n *router) sendHeartbeat(now time.Time) {
+	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
+	const slack = time.Second
+	last := n.refreshed.Load()
+	isLoopStuck := last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack
+	if isLoopStuck {
+		for _, s := range n.current.Load().Services {
+			// This fails for a service that is just being added or removed, which does no harm.
+			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now)
+		}
+	}
+	if n.lag.wasBehindWithin(failOpenFor, now) {
+		n.host.Datapath.FailOpen()
+	}
+	n.host.Datapath.Heartbeat()
+}
 
 // A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts
 // new flows of the services that this host can serve. Only when the router gets them again does it learn

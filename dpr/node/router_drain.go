@@ -10,37 +10,6 @@ import (
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
-// A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
-type Drain uint32
-
-const (
-	// StopServing keeps new connections away from this host. Peers redirect none to it, and it redirects those
-	// of its own clients, except for Service.Direct. UDP flows that its server has never answered move within 5 s.
-	// With the policy policies.Stay, a draining host redirects nothing, and goes on serving the clients that dial it.
-	StopServing Drain = 1 << iota
-	// StopRedirecting makes this host redirect no new connections, so that fewer and fewer pass through it. Even
-	// together with StopServing it then serves the clients that dial it: remove its address from the DNS first.
-	StopRedirecting
-)
-
-// String says what is stopped, such as "serving".
-func (d Drain) String() string {
-	names := [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}
-	return names[d&(StopServing|StopRedirecting)]
-}
-
-// Drain sets what this host should stop doing. Existing connections continue. For this host's own clients the change
-// holds when Drain returns; the peers learn of it with the next report. While the host
-// serves alone it has no effect, but the next router begins with it. After Shutdown was called, Drain does nothing.
-func (n *Node) Drain(what Drain) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.drain = what
-	if n.router != nil && !n.wasShutDown.Load() {
-		n.router.Drain(what)
-	}
-}
-
 // Drain implements [Node.Drain].
 func (n *router) Drain(what Drain) { n.changeDrain(func(Drain) Drain { return what }) }
 

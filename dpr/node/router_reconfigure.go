@@ -1,7 +1,10 @@
 package node
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 
@@ -10,6 +13,112 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
+
+var errRouterEnded = errors.New("node: Reconfigure after Run has ended: make another node")
+
+// Reconfigure implements [Node.Reconfigure].
+func (n *router) Reconfigure(cfg Config) error {
+	cfg, err := cfg.succeeding(&n.current.Load().Config)
+	if err != nil {
+		return err
+	}
+	if err := cfg.findObstacle(); err != nil {
+		return err
+	}
+	cfg.resolvePeerNames(context.Background(), resolveTimeout)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.ended {
+		return errRouterEnded
+	}
+	old := n.current.Load()
+	next, err := n.usage.nextSetup(old, cfg)
+	if err != nil {
+		return err
+	}
+	return n.replaceSetup(old, next)
+}
+
+// replaceSetup applies the next setup, and rolls back to the old one if any part rejects it.
+func (n *router) replaceSetup(old, next *setup) error {
+	// Endpoints are checked only if they change: an address that this host has lost must not block other changes.
+	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) {
+		for _, s := range next.endpoints() {
+			if err := n.host.Network.CheckServices([]dpr.Service{s}); err != nil {
+				return fmt.Errorf("node: %w", setting.Within(next.serviceField(s.Name), err))
+			}
+		}
+	}
+	if err := n.applySetup(next); err != nil {
+		return errors.Join(err, n.applySetup(old))
+	}
+	n.current.Store(next)
+	n.updatePickers(time.Now())
+	return nil
+}
+
+// serviceField returns the path of a service's field, or of the whole list if the service is not in it.
+func (c *Config) serviceField(service string) string {
+	if i := slices.IndexFunc(c.Services, func(s Service) bool { return s.Name == service }); i >= 0 {
+		return setting.Item("Services", i)
+	}
+	return "Services"
+}
+
+// applySetup passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
+// can see.
+func (n *router) applySetup(s *setup) error {
+	n.host.Network.SetFrontends(s.frontendAddrs())
+	n.checkAddrs(s)
+	if err := n.wire(s); err != nil {
+		return err
+	}
+	if err := n.attachCounters(s); err != nil {
+		return err
+	}
+	if err := n.engine.Control().SetTimeouts(s.Timeouts); err != nil {
+		return err
+	}
+	if err := n.setKeys(s); err != nil {
+		return err
+	}
+	if err := n.setTargets(s); err != nil {
+		return err
+	}
+	n.monitor.SetServices(s.forChecks())
+	return n.publishSelf(s)
+}
+
+// setKeys passes the keys to all parts but the datapath, which gets them from wire.
+func (n *router) setKeys(s *setup) error {
+	if err := n.host.Tunnel.SetKeys(s.Keys...); err != nil {
+		return fmt.Errorf("node: %w", setting.Within("Keys", err))
+	}
+	n.transport.SetKeys(s.keyring)
+	n.notifier.SetKeys(s.keyring)
+	return n.channel.SetKeys(s.keyring)
+}
+
+// dropUnused drops the removed services whose last connection has ended.
+func (n *router) dropUnused() {
+	old := n.current.Load()
+	if len(old.formerServices) == 0 {
+		return
+	}
+	n.engine.Tick(time.Now()) // updates its connection counts
+	next := &setup{Config: old.Config}
+	for _, was := range old.formerServices {
+		if n.usage.hasConns(was.Name) {
+			next.formerServices = append(next.formerServices, was)
+		}
+	}
+	if len(next.formerServices) == len(old.formerServices) {
+		return
+	}
+	if err := n.replaceSetup(old, next); err != nil {
+		n.cfg.Logger.Error("cannot remove former services", "err", err)
+	}
+}
 
 // usage reports which services still have connections, and so must outlive their removal from
 // the configuration.

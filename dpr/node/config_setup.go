@@ -1,6 +1,7 @@
 package node
 
 import (
+	"crypto/sha256"
 	"net/netip"
 	"slices"
 
@@ -166,4 +167,11 @@ func (s *Service) forChecks() checks.ServiceConfig {
 		c.Ports = append(c.Ports, [2]uint16{r.First, r.Last})
 	}
 	return c
+}
+
+// hashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it
+// comes from the cluster's name: with a seed from the key, a key change would move the clients of consistent policies.
+func (c *Config) hashSeed() [16]byte {
+	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + c.Cluster))
+	return [16]byte(sum[:16])
 }

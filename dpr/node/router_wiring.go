@@ -1,8 +1,10 @@
 package node
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"net/netip"
 	"reflect"
@@ -13,7 +15,9 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
@@ -300,4 +304,140 @@ func sameWiring(a, b reports.Member) bool {
 	}
 	sameAddrs := a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends)
 	return sameAddrs && slices.EqualFunc(a.Services, b.Services, sameService)
+}
+
+// A route describes how packets reach a peer.
+type route struct {
+	mtu        int // the length of the longest packet that the tunnel carries, in bytes
+	configured int // the MTU of the kernel's route, in bytes
+	mode       dpr.ForwardingMode
+	noRelay    bool          // replies cannot return through this host
+	roundTrip  time.Duration // in whole milliseconds; 0 unless the peer is far
+	isFar      bool
+	allowance  time.Duration // the round-trip time that the engine's deadlines allow; coarse unless the peer is far
+}
+
+// priced returns what the route's price depends on.
+func (r route) priced() price.Path {
+	return price.Path{RoundTrip: r.roundTrip, IsFar: r.isFar, RepliesReturn: r.mode == dpr.TunnelAndBack}
+}
+
+// measureRoutes returns the routes to the peers, by ID.
+func (w *wiring) measureRoutes() map[string]route {
+	routes := make(map[string]route, len(w.peers))
+	probed := w.prober.Results()
+	for id, m := range w.peers {
+		mode, mtu := probed.ModeTo(id)
+		sharesAddr := len(w.own.Shared(&m)) > 0
+		noRelay := sharesAddr || !probed.CanRelay(id)
+		switch {
+		case mode == dpr.NoPath: // There is no mode to adjust.
+		case probed.CanRelay(id) && w.judge.NeedsRelay(id, time.Now()):
+			mode = dpr.TunnelAndBack
+		case sharesAddr:
+			mode = max(mode, dpr.Tunnel)
+		}
+		at := m.Node.Addr()
+		configured := w.routeMTU(at)
+		mtu = min(mtu, configured)
+		if mode != dpr.L2 {
+			mtu -= header.TunnelOverhead(at.Is6())
+		}
+		distance := probed.Distances()[id].WithoutNoise()
+		routes[id] = route{
+			mtu:        mtu,
+			configured: configured,
+			mode:       mode,
+			noRelay:    noRelay,
+			roundTrip:  distance.RoundTrip.Truncate(time.Millisecond),
+			isFar:      distance.IsFar,
+			allowance:  distance.Allowance().Truncate(time.Millisecond),
+		}
+	}
+	return routes
+}
+
+// routeMTU returns the MTU of the route to an address, in bytes. Only probes find out whether the path is narrower.
+func (w *wiring) routeMTU(to netip.Addr) int {
+	if mtu := w.host.Network.RouteMTU(to); mtu >= minPathMTU {
+		return mtu
+	}
+	return ethernetMTU // There is no usable route, so the value does not matter.
+}
+
+// ethernetMTU is the MTU assumed for unknown paths, in bytes.
+const ethernetMTU = 1500
+
+// minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
+const minPathMTU = 68 + 64
+
+// describePeers returns the peers as the engine needs them. The first withRouters of them
+// have running routers.
+func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
+	var routers, dead []dpr.Peer
+	for _, id := range slices.Sorted(maps.Keys(w.peers)) {
+		m := w.peers[id]
+		r := w.routes[id]
+		p := dpr.Peer{
+			Name:         id,
+			Node:         m.Node,
+			Addrs:        m.Frontends,
+			Counterparts: w.own.Counterparts(&m),
+			MTU:          r.mtu,
+			Mode:         r.mode,
+			NoRelay:      r.noRelay,
+			RoundTrip:    r.allowance,
+		}
+		if w.dead[id] {
+			p.Dead = true
+			dead = append(dead, p)
+		} else {
+			routers = append(routers, p)
+		}
+	}
+	return slices.Concat(routers, dead), len(routers)
+}
+
+// sharedMTUs returns the addresses that peers have, too, each with the least MTU of the tunnels to these peers.
+func (w *wiring) sharedMTUs() map[netip.Addr]int {
+	mtus := make(map[netip.Addr]int)
+	for id, m := range w.peers {
+		for _, a := range w.own.Shared(&m) {
+			if least, known := mtus[a]; !known || w.routes[id].mtu < least {
+				mtus[a] = w.routes[id].mtu
+			}
+		}
+	}
+	return mtus
+}
+
+// A checkpoint is what a router leaves with its pinned state. The kernel goes on forwarding to the peers, and for the
+// hosts that were taken over, so the next router must judge these although it may never hear from them.
+type checkpoint struct {
+	Cluster string           `json:"cluster"`
+	Written time.Time        `json:"written"`
+	Records []cluster.Record `json:"records"`
+}
+
+func encodeCheckpoint(name string, out *cluster.Output) []byte {
+	saved := checkpoint{Cluster: name, Written: out.Now, Records: out.Records(out.Now)}
+	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
+	return text
+}
+
+// decodeCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
+func decodeCheckpoint(name string, text []byte, log *slog.Logger) cluster.Event {
+	var saved checkpoint
+	if len(text) > 0 {
+		if err := json.Unmarshal(text, &saved); err != nil {
+			log.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
+		}
+	}
+	if saved.Cluster != name {
+		saved.Records = nil
+	}
+	for i := range saved.Records {
+		saved.Records[i].AddAge(time.Since(saved.Written))
+	}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: saved.Records}
 }

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
@@ -132,4 +133,13 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
 	return response, err
+}
+
+// callProgram makes a call in the lane that never delays the router's own.
+func (n *router) callProgram(ctx context.Context, host, path string, request, response any) error {
+	addr := n.table.NodeAddr(host)
+	if !addr.IsValid() {
+		return fmt.Errorf("node: no other host is called %q", host)
+	}
+	return n.channel.Call(ctx, rpc.Target{ID: host, Addr: addr, Lane: rpc.ProgramLane}, path, request, response)
 }

@@ -1,0 +1,258 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// syncTimeout is how long one sync may take, apart from its travel time. Ten thousand connections take a tenth of a second.
+const syncTimeout = 2 * time.Second
+
+// travelTime returns how much longer a call may take because of the way to a peer.
+func (n *router) travelTime(peer string) time.Duration {
+	return rpc.TravelTime(n.prober.Results().Allowance(peer))
+}
+
+// startRequests starts the I/O that the state machine has requested. Each result becomes an event.
+func (l *loop) startRequests() {
+	out := l.view.Load().cluster
+	var held flowsync.Keys
+	asksForFlows := func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }
+	if slices.ContainsFunc(l.pendingRequests, asksForFlows) {
+		held = l.flows.Held(out.Hold)
+	}
+	for _, r := range l.pendingRequests {
+		host := reports.Member{ID: r.Peer, Node: r.Node}
+		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
+			host = *p.Member
+		}
+		var flows []dpr.FlowQuery
+		if r.Kind == cluster.QueryFlows {
+			flows = l.flows.TakeQueries(r.Peer)
+		}
+		l.calls.Go(l.ctx, func() {
+			result := l.performRequest(l.ctx, r, &host, flows, held)
+			_ = l.inbox.post(l.ctx, result) // It fails only when the loop has ended.
+		})
+	}
+	l.pendingRequests = nil
+}
+
+// performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
+	e := cluster.Event{Request: r}
+	switch r.Kind {
+	case cluster.Ping:
+		ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2+n.prober.Results().Allowance(r.Peer))
+		defer cancel()
+		e.OK, e.Refused = n.channel.Ping(ctx, r.Node)
+	case cluster.PingGateway:
+		e.OK = !n.host.Network.IsIsolated(ctx)
+	case cluster.ProbeAddrs:
+		host.Frontends = r.Addrs
+		e.FreeAddrs, e.OK = n.standby.ProbeAddrs(ctx, n.view.Load().own, *host)
+	case cluster.Sync:
+		var response syncResponse
+		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		e.Records = response.Records
+		e.Hears = response.Hears
+		if e.OK {
+			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
+		}
+	case cluster.QueryFlows:
+		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)
+	case cluster.FetchHoldings:
+		e.OK = n.caller.fetchHoldings(ctx, targetOf(host))
+	case cluster.Verify:
+		_, keepsFailing := n.view.Load().cluster.Unverified[host.ID]
+		e.OK, e.Refused, e.Pinned = n.caller.confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
+	}
+	return e
+}
+
+// syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
+func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout+n.travelTime(host.ID))
+	defer cancel()
+	records := n.view.Load().cluster.SyncRecords(time.Now())
+	request := syncRequest{frontends, held, records}
+	if n.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
+		return syncResponse{}, false
+	}
+	if len(frontends) == 0 {
+		return response, true
+	}
+	n.mu.Lock() // so that the kernel knows each peer that the engine knows
+	defer n.mu.Unlock()
+	return response, n.flows.Install(host.ID, response.Flows, frontends)
+}
+
+// An inbox queues the input of the loop. Several goroutines may call its methods at once.
+type inbox struct {
+	// The queues hold pointers, so that they are small while empty.
+	events chan *cluster.Event
+	// Unverified reports have their own queue, so that a flood of replayed reports cannot crowd out other events.
+	unverified chan *cluster.Event
+	wake       chan struct{} // signalled with each item
+	isBusy     atomic.Bool   // cluster.MaxVerifications reports are being verified already
+}
+
+func newInbox() *inbox {
+	return &inbox{
+		events:     make(chan *cluster.Event, maxPeers),
+		unverified: make(chan *cluster.Event, cluster.MaxVerifications),
+		wake:       make(chan struct{}, 1),
+	}
+}
+
+// post queues an event, and fails only if ctx is done first.
+func (b *inbox) post(ctx context.Context, e cluster.Event) error {
+	select {
+	case b.events <- &e:
+		cadence.Signal(b.wake)
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (b *inbox) postRetirement(ctx context.Context, host string) error {
+	return b.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
+}
+
+// postUnverified queues a report that needs verifying, unless isBusy is set or the queue is full. It never blocks.
+func (b *inbox) postUnverified(r reports.Report, at time.Time) (queued bool) {
+	if b.isBusy.Load() {
+		return false
+	}
+	request := cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}
+	select {
+	case b.unverified <- &cluster.Event{Request: request}:
+		cadence.Signal(b.wake)
+		return true
+	default:
+		return false
+	}
+}
+
+// take returns the events that are waiting. Only the loop calls it.
+func (b *inbox) take() (events []cluster.Event) {
+	for _, queue := range []chan *cluster.Event{b.events, b.unverified} {
+		for range len(queue) {
+			event := <-queue
+			events = append(events, *event)
+		}
+	}
+	return events
+}
+
+const (
+	// confirmRetryInterval is the pause before a host is asked again to confirm its report. It may not have heard of
+	// this one yet.
+	confirmRetryInterval = 100 * time.Millisecond
+	// holdingsTimeout is how long a peer may take to list its objects.
+	holdingsTimeout = 5 * time.Second
+)
+
+// A runInfo describes one run of a router to its peers.
+type runInfo struct {
+	Incarnation uint64 `json:"incarnation"`
+	// Pinned says that the connections that the host serves for others outlive the router.
+	Pinned bool `json:"pinned"`
+}
+
+// A peerCaller makes the calls that go with a peer's load reports. Anybody may replay a report, so a new host must
+// confirm its first. And the list of the objects that a host holds is too long for a report, so it is fetched.
+// Several goroutines may call its methods at once.
+type peerCaller struct {
+	table   *reports.Table
+	call    rpc.CallFunc
+	timeout time.Duration // how long a host may take to confirm a report
+	log     *slog.Logger
+	warned  atomic.Pointer[time.Time]
+}
+
+// fetchHoldings gives the table the list of objects that a host's report refers to.
+func (c *peerCaller) fetchHoldings(ctx context.Context, host rpc.Target) (ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, holdingsTimeout)
+	defer cancel()
+	var holdings reports.Holdings
+	if c.call(ctx, host, pathHoldings, struct{}{}, &holdings) != nil {
+		return false
+	}
+	c.table.SetHoldings(host.ID, holdings)
+	return true
+}
+
+// confirm asks a host whether a report is from its present router. If the host neither confirms nor denies that, it has
+// not responded. One lost report can cause that, so confirm warns of it only if keepsFailing says that earlier calls
+// got no response either.
+func (c *peerCaller) confirm(ctx context.Context, host rpc.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
+	pinned, err := c.verify(ctx, host, incarnation)
+	denied = errors.Is(err, errOtherIncarnation)
+	hasFailed := err != nil && ctx.Err() == nil
+	isLasting := denied || keepsFailing
+	if hasFailed && isLasting {
+		c.logUnverified(host, err)
+	}
+	return err == nil, denied, pinned
+}
+
+var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
+
+// verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
+// lasts until its timeout, which limits how often a false report is checked.
+func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation uint64) (pinned bool, why error) {
+	patient, endPatience := context.WithTimeout(ctx, c.timeout+rpc.TravelTime(probe.MaxRoundTrip))
+	defer endPatience()
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	for ctx.Err() == nil {
+		var response runInfo
+		err := c.call(ctx, host, pathRun, nil, &response)
+		if errors.Is(err, rpc.ErrUnderWay) { // Nobody knows yet how far a new host is.
+			err = c.call(patient, host, pathRun, nil, &response)
+		}
+		switch {
+		case err == nil && response.Incarnation == incarnation:
+			return response.Pinned, nil
+		case err == nil:
+			why = errOtherIncarnation
+			<-ctx.Done()
+		default:
+			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
+			cadence.Sleep(ctx, confirmRetryInterval)
+		}
+	}
+	return false, cmp.Or(why, ctx.Err())
+}
+
+// logUnverified warns of a report that was not confirmed, at most once a minute.
+func (c *peerCaller) logUnverified(host rpc.Target, why error) {
+	now := time.Now()
+	last := c.warned.Load()
+	isRecent := last != nil && now.Sub(*last) < time.Minute
+	if isRecent || !c.warned.CompareAndSwap(last, &now) {
+		return
+	}
+	if other := c.table.HostAt(host.Addr); other != "" && other != host.ID {
+		c.log.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Addr)
+		return
+	}
+	c.log.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable, and do this host's reports reach it?",
+		"host", host.ID, "node", host.Addr, "err", why)
+}

@@ -1,0 +1,188 @@
+package node
+
+import (
+	"fmt"
+	"iter"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+)
+
+// Status returns the full status, of which [Node.Status] is a summary.
+func (n *router) Status() status.Status {
+	v := n.view.Load()
+	s := status.Status{
+		ID:          n.cfg.ID,
+		State:       v.state(),
+		Joining:     v.joining,
+		Drain:       status.Drain{NoNewFlows: v.drain&StopServing != 0, NoRedirects: v.drain&StopRedirecting != 0},
+		Lost:        v.own.Missed(),
+		Datapath:    string(n.host.datapathKind),
+		Services:    make(map[string]status.ServiceState),
+		Engine:      n.engine.Control().Stats(),
+		Reports:     n.transport.Stats(),
+		Notices:     n.notifier.Stats(),
+		FlowQueries: n.flows.Stats(),
+		Aborted:     n.flows.Aborted(),
+	}
+	now := time.Now()
+	if last := n.lag.last.Load(); last != nil {
+		s.LastBehind = *last
+	}
+	s.DescribeCluster(n.table.Members(now), v.cluster, now)
+	if !n.cfg.NoTakeover {
+		s.NoTakeover = n.standby.WhyUnable(&v.own.Config)
+	}
+	s.NoUsablePeer = !v.hasUsablePeer
+	s.SeparateFloating(n.cfg.Addr)
+	describeTargets(&s, &n.current.Load().Config)
+	s.Started = time.Unix(0, int64(n.incarnation))
+	s.Ignored = n.table.IgnoredHosts(time.Now())
+	s.Settings = status.Settings{
+		Addr:           n.cfg.Addr,
+		ReportPort:     n.cfg.ReportPort,
+		TunnelPort:     n.cfg.TunnelPort,
+		ForwardingMode: n.cfg.ForwardingMode,
+		Gossip:         n.cfg.Transport != nil,
+		MovesAddrs:     n.cfg.MoveAddr != nil,
+		NoTakeover:     n.cfg.NoTakeover,
+		Common:         n.current.Load().listCommon(),
+	}
+	s.Conns = n.usage.count(n.current.Load().Services)
+	s.Exclusions = slices.Clone(v.exclusions)
+	s.Paths = n.prober.Results().Describe(v.own, s.Members)
+	for id, paths := range s.Paths {
+		for i := range paths {
+			if paths[i].OK && v.routes[id].mode == dpr.TunnelAndBack { // real handshakes may have overruled the probes
+				paths[i].Mode = dpr.TunnelAndBack
+			}
+		}
+	}
+	s.Distances = maps.Clone(n.prober.Results().Distances())
+	s.DatapathStats, _ = n.host.Datapath.Stats() // the only error is that the host is closed
+	s.Tables = n.tableUsage(&s.DatapathStats)
+	s.Tunnel = status.Tunnel(n.host.Tunnel.Stats())
+	s.MTU = make(map[string]int)
+	s.RouteMTU = make(map[string]int)
+	for id, w := range v.routes {
+		s.MTU[id] = w.mtu
+		s.RouteMTU[id] = w.configured
+	}
+	for _, service := range n.current.Load().Services {
+		s.Services[service.Name] = status.ServiceState{
+			Addrs:   slices.Clone(service.Addrs),
+			Backup:  slices.Clone(service.Backup),
+			Direct:  slices.Clone(service.Direct),
+			Conns:   n.usage.served(service.Name),
+			Waiting: n.notifier.Waiting(service.Name),
+			Waits:   n.notifier.Waits(service.Name, time.Minute),
+			DryRun:  n.describeDryRun(&service, s.Members),
+			Healthy: n.monitor.Health(service.Name).Healthy,
+		}
+	}
+	s.NoStandby = s.FindObstacle(n.standby.SharesLink)
+	return s
+}
+
+// describeTargets fills in where reports go, and which of the listed peers are unknown.
+func describeTargets(s *status.Status, c *Config) {
+	listed := c.reportTargets()
+	s.Unheard = listUnheard(listed, s.Members, nil)
+	haveAllJoined := len(s.Members) >= max(len(listed), 2)
+	if haveAllJoined && len(s.Unheard) == len(listed) {
+		s.Unheard = nil // the hosts are listed under other addresses, such as their public ones
+	}
+	if c.Transport != nil {
+		return
+	}
+	for _, to := range listed {
+		s.Targets = append(s.Targets, to.Addr().Unmap())
+	}
+}
+
+// Connections implements [inspect.Router]. On a busy host it takes a tenth of a second.
+func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
+	v := n.view.Load()
+	return n.flows.Connections(v.own, v.cluster.Peers)
+}
+
+// isReady reports whether a peer is usable. Without services there is nothing to use one for, so it need only be alive.
+func (n *router) isReady() bool {
+	v := n.view.Load()
+	if v.hasUsablePeer {
+		return true
+	}
+	hasServices := len(n.current.Load().Services) > 0
+	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
+	return !hasServices && !v.joining && slices.ContainsFunc(v.cluster.Peers, isAlive)
+}
+
+// explainUnready says why no peer is usable, and what to do.
+func (n *router) explainUnready() string {
+	v := n.view.Load()
+	cfg := n.current.Load()
+	const maxListed = 3
+	var excluded []string
+	for _, x := range v.exclusions {
+		if x.Host != cfg.ID && len(excluded) < maxListed {
+			excluded = append(excluded, fmt.Sprintf("host %q gets no connections of %q: %s", x.Host, x.Service, x.Why))
+		}
+	}
+	ports := fmt.Sprintf("UDP port %d, and UDP and TCP port %d", cfg.ReportPort, cfg.TunnelPort)
+	// Several reasons may hold. The most specific comes first.
+	switch got := n.transport.Stats(); {
+	case v.joining:
+		return "the router has only just started, and still listens for its peers"
+	case got.Conflicts > 0:
+		return fmt.Sprintf("two hosts have the same ID or address (this one is called %q): give each its own", cfg.ID)
+	case len(excluded) > 0:
+		return strings.Join(excluded, "; ")
+	case len(v.cluster.Unverified) > 0:
+		return "peers report, but do not respond: see that their peers include this host, and open " + ports
+	case len(v.cluster.Peers) > 0:
+		return "the peers are down, or have none of this host's services: give a service the same name on all hosts"
+	case got.BadTag+got.UnknownKey > 0:
+		return "reports arrive with another key: give all hosts the same keys"
+	case got.OtherCluster > 0:
+		return "reports arrive from another cluster: give all hosts the same cluster name"
+	case got.Foreign+got.BadVersion > 0:
+		return "reports arrive with another key, cluster name or version: give all hosts the same keys and cluster name"
+	case cfg.Transport != nil:
+		return fmt.Sprintf("no peer was heard: list a running host among the peers, give all hosts the same transport, and open UDP and TCP ports %d and %d", cfg.ReportPort, cfg.TunnelPort)
+	}
+	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + ports
+}
+
+// tableUsage returns how full the tables of the engine and of the datapath are.
+func (n *router) tableUsage(stats *datapath.Stats) map[flowcount.Table]flowcount.Usage {
+	usage := n.engine.Control().Usage()
+	maps.Copy(usage, stats.Tables)
+	return usage
+}
+
+// fillingTables are the tables of which the log has warned, and which have not been half empty since.
+type fillingTables map[flowcount.Table]bool
+
+// update warns of each table whose usage has become high.
+func (f *fillingTables) update(usage map[flowcount.Table]flowcount.Usage, log *slog.Logger) {
+	was := *f
+	now := fillingTables{}
+	for table, u := range usage {
+		switch {
+		case was[table]:
+			now[table] = u.Share() > 0.5
+		case u.IsHigh():
+			now[table] = true
+			log.Warn(u.Advice(table), "event", "table-filling")
+		}
+	}
+	*f = now
+}
