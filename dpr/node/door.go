@@ -24,6 +24,14 @@ func (c control) Status() status.Status {
 	return status.Status{}
 }
 
+// Router returns the running router, or nil while the host serves alone.
+func (c control) Router() inspect.Router {
+	if r, _ := c.node.running(); r != nil {
+		return inspected{router: r, node: c.node}
+	}
+	return nil
+}
+
 // Inspector returns what serves the command's subcommands, the metrics and the page for this node.
 func (c control) Inspector() *inspect.Inspector { return c.node.inspector }
 

@@ -5,7 +5,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // A Router is one run of a host's router, for tests that decide themselves when it runs.
@@ -14,13 +13,7 @@ type Router = router
 // Parts are what NewRouter takes.
 type Parts = routerParts
 
-var NewRouter, OpenRouter = newRouter, openRouter
-
-// Router returns the node's router, or nil while the host serves alone.
-func (n *Node) Router() *Router {
-	r, _ := n.running()
-	return r
-}
+var NewRouter = newRouter
 
 // Node returns a node that only passes calls on to the router.
 func (n *Router) Node() *Node {
@@ -29,23 +22,11 @@ func (n *Router) Node() *Node {
 	return node
 }
 
-// Inspected returns the router as the inspector sees it.
-func (n *Router) Inspected() inspect.Router { return inspected{n, n.Node()} }
-
-// Control lets helpers treat a router like a node.
-func (n *Router) Control() Control { return n.Node().Control() }
-
 func systemOf(s datapathtest.System) system { return system{s, s} }
 
 // WithSystem returns the host with a double for its system.
 func (h Parts) WithSystem(s datapathtest.System) Parts {
 	h.system = systemOf(s)
-	return h
-}
-
-// Pinned returns the host as one whose connections survive its router.
-func (h Parts) Pinned() Parts {
-	h.pinned = true
 	return h
 }
 

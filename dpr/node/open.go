@@ -61,6 +61,7 @@ func (m otherMachine) openRouter(cfg Config) (*router, error) {
 		Listener: opened.Listener,
 		Dial:     opened.Dial,
 		system:   system{Datapath: opened.Datapath, Network: opened.Network},
+		pinned:   opened.Pinned,
 	}
 	if cfg.BeforeAttach != nil {
 		if err := cfg.BeforeAttach(); err != nil {

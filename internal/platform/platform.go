@@ -58,6 +58,8 @@ type Parts struct {
 	Datapath datapath.Datapath
 	// Network knows addresses, routes and neighbours. Optional.
 	Network network.Stack
+	// Pinned says that the connections that peers have redirected here survive the router.
+	Pinned bool
 }
 
 // A Tunnel carries packets to and from the peers. [gue.Uplink.WithControl] makes one. Its methods are called from

@@ -1,0 +1,38 @@
+package node_test
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"go.uber.org/goleak"
+)
+
+func TestMain(m *testing.M) {
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
+	goleak.VerifyTestMain(m)
+}
+
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}
+
+// dialFor is how long a client tries to connect.
+const dialFor = 10 * time.Second
+
+const insiderIncarnation = 7
+
+// newReport returns the report of a host at the address with plenty of spare capacity.
+func newReport(id string, at netip.AddrPort, frontends ...netip.Addr) reports.Report {
+	return reports.Report{
+		ID: id, Incarnation: insiderIncarnation, Seq: 1, Weight: 1000, Node: at, Frontends: frontends, Resources: reports.UnknownResources,
+		Services: []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 1000, Healthy: true, Frontends: frontends}},
+	}
+}

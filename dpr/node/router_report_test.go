@@ -1,0 +1,101 @@
+package node
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
+type multihomed struct {
+	stub
+	absent []netip.Addr
+}
+
+func (k *multihomed) MissingAddrs(addrs []netip.Addr) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(k.absent, a) })
+}
+
+func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
+	if a.Is4() {
+		p, _ = a.Prefix(24)
+	}
+	return p
+}
+
+// configure makes k the kernel of a node, whose service gets the addresses.
+func (k *multihomed) configure(t *testing.T, n *router, addrs ...string) *multihomed {
+	cfg := n.cfg
+	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
+	require.NoError(t, n.Reconfigure(cfg))
+	n.refreshOwnReport()
+	return k
+}
+
+func TestAddressesThatWereNeverThere(t *testing.T) {
+	n, k := new(stub).node(t), &multihomed{absent: ips("192.0.2.7", "2001:db8::1")}
+	k.configure(t, n, "192.0.2.7", "2001:db8::1")
+	require.Equal(t, k.absent[1:], n.Status().Members[0].Frontends, "no neighbour can take over this one")
+	require.Equal(t, k.absent, n.Status().Lost)
+	require.Equal(t, ips("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
+	require.NoError(t, n.Reconfigure(n.cfg))
+	require.Empty(t, n.Status().Lost)
+}
+
+func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
+	n := new(stub).node(t)
+	new(multihomed).configure(t, n, "192.0.2.1").absent = ips("192.0.2.1")
+	n.refreshOwnReport()
+	_, err := reportSocket{nil, n}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
+	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
+}
+
+// Peers used to take over an address that was only in a host's configuration.
+func TestOnlyOwnedAddressesAreReported(t *testing.T) {
+	both := ips("192.0.2.1", "192.0.2.77")
+	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
+	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
+	reported := func() []netip.Addr {
+		n.refreshOwnReport()
+		return n.table.Members(time.Now())[0].Frontends
+	}
+	require.Equal(t, both[:1], reported())
+	link.absent = nil
+	require.Equal(t, both, reported())
+	link.absent = both[1:]
+	require.NoError(t, n.publishSelf(n.current.Load()))
+	require.Equal(t, both, reported(), "it may come back")
+}
+
+// runUntilEnd runs a part of a node until the test ends.
+func runUntilEnd(t *testing.T, run func(context.Context) error) {
+	ended := make(chan error)
+	go func() { ended <- run(t.Context()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	synctest.Wait()
+}
+
+// A listener that opens is no evidence that its server passes its check.
+func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
+		for _, strict := range []bool{false, true} {
+			n.current.Load().Services[0].RefuseIfNoneHealthy = strict
+			n.monitor.SetServices(n.current.Load().forChecks())
+			n.setClosed("web", true)
+			require.False(t, n.Status().Services["web"].Healthy)
+			n.setClosed("web", false)
+			require.Equal(t, !strict, n.Status().Services["web"].Healthy)
+			require.Equal(t, !strict, n.table.Members(time.Now())[0].Services[0].Healthy)
+		}
+		s.port = 80
+		runUntilEnd(t, n.monitor.Run)
+		runUntilEnd(t, n.followHealth)
+		require.True(t, n.table.Members(time.Now())[0].Services[0].Healthy)
+	})
+}

@@ -1,0 +1,41 @@
+package memnet
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+)
+
+// Each Drain flag stops only what it names. Host a redirects everything to b.
+func TestDrainFlags(t *testing.T) {
+	withPair(t, func(t *testing.T, p *pair) {
+		open := p.redirected(80)
+		p.await("a counts what b serves", func() bool { return p.a.node.Control().Status().Conns == status.Conns{Redirected: 1} })
+		p.await("b counts it, too", func() bool { return p.b.node.Control().Status().Conns == status.Conns{Served: 1} })
+		for _, tt := range []struct {
+			name   string
+			a, b   node.Drain
+			served string // the host that serves a's clients
+		}{
+			{"b stops serving", 0, node.StopServing, "a"},
+			{"b stops redirecting", 0, node.StopRedirecting, "b"},
+			{"a stops redirecting", node.StopRedirecting, 0, "a"},
+			{"a stops serving", node.StopServing, 0, "b"},
+			{"a stops both", node.StopServing | node.StopRedirecting, 0, "a"},
+			{"nobody drains", 0, 0, "b"},
+		} {
+			p.a.node.Drain(tt.a)
+			p.b.node.Drain(tt.b)
+			p.await(tt.name, func() bool {
+				c := p.connect(p.a.addrs[0], 80)
+				defer c.Close()
+				return c.served == tt.served
+			})
+			require.Equal(t, status.Drain{NoNewFlows: tt.a&node.StopServing != 0, NoRedirects: tt.a&node.StopRedirecting != 0}, p.a.node.Control().Status().Drain)
+			open.requireEcho()
+		}
+	})
+}

@@ -1,0 +1,207 @@
+package memnet
+
+import (
+	"context"
+	"maps"
+	"net/netip"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/datapath/userspace"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A kernel does for a machine what the rules of package steer do on Linux, and outlives its routers as they do.
+type kernel struct {
+	host  *machine
+	stack *netstack.Host
+
+	mu     sync.Mutex
+	tuples map[steer.Tuple]uint32
+	holds  map[netip.Addr]time.Time
+}
+
+// run steers the service's packets, in both directions, until the stack is closed.
+func (k *kernel) run() {
+	for {
+		pkts := dpr.NewPackets(1, 2048)
+		if _, err := k.stack.TUN().Read(pkts); err != nil {
+			return
+		}
+		router := k.host.runningRouter()
+		toEngine, goesOn := k.steer(pkts[0].Bytes(), router != nil)
+		if flow, _ := tcpFlow(pkts[0].Bytes()); goesOn && flow[0].Addr() == k.host.frontend {
+			k.stack.Sender().Write(pkts)
+		} else if goesOn {
+			k.stack.TUN().Write(pkts)
+		}
+		if toEngine && router != nil {
+			select {
+			case router.in <- pkts[0]:
+			default:
+			}
+		}
+	}
+}
+
+// steer says whether a packet goes to the engine, on its way, or both. fresh says whether a router works.
+func (k *kernel) steer(pkt []byte, fresh bool) (toEngine, goesOn bool) {
+	var h header.Packet
+	h.Parse(pkt)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	src, dst := h.Source(), h.Destination()
+	_, claimed := k.tuples[steer.Tuple{Proto: dpr.TCP, Src: src, Dst: dst}]
+	_, collides := k.tuples[steer.Tuple{Proto: dpr.TCP, Src: dst, Dst: src}]
+	switch {
+	case claimed:
+		return true, false
+	case src.Addr() == k.host.frontend:
+		held := h.TCPFlags == header.RST && time.Now().Before(k.holds[k.host.frontend])
+		return h.TCPFlags&(header.FIN|header.RST) != 0, !held
+	case dst.Addr() != k.host.frontend:
+		return true, false
+	case !fresh:
+		return false, !collides
+	case h.TCPFlags&(header.SYN|header.ACK|header.RST) == header.SYN:
+		return true, false
+	}
+	return h.TCPFlags&header.RST != 0, true
+}
+
+// Add implements userspace.TupleSet.
+func (k *kernel) Add(t steer.Tuple, value uint32) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.tuples[t] = value
+	return true
+}
+
+// Delete implements userspace.TupleSet.
+func (k *kernel) Delete(t steer.Tuple) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	delete(k.tuples, t)
+}
+
+// All implements userspace.TupleSet.
+func (k *kernel) All() (map[steer.Tuple]uint32, error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return maps.Clone(k.tuples), nil
+}
+
+// Answered implements userspace.TupleSet.
+func (k *kernel) Answered() (shortFlows, sessions steer.TimesLeft, err error) { return nil, nil, nil } // it has no UDP
+
+// Leases implements userspace.TupleSet.
+func (k *kernel) Leases() (steer.TimesLeft, error) { return nil, nil }
+
+// Renew implements userspace.TupleSet.
+func (k *kernel) Renew(dpr.FlowKey, flowstate.State) {}
+
+// HasListener implements userspace.Sockets.
+func (k *kernel) HasListener(dpr.FlowKey) bool { return false } // it has no firewall
+
+// HasConnection implements userspace.Sockets.
+func (k *kernel) HasConnection(c dpr.FlowKey, _ bool) bool {
+	return k.stack.Connected(c.Frontend, c.Client)
+}
+
+// SocketStates implements userspace.Sockets.
+func (k *kernel) SocketStates(list []dpr.FlowKey) ([]flowstate.SocketState, error) {
+	states := make([]flowstate.SocketState, len(list))
+	for i, c := range list {
+		if states[i] = flowstate.SocketGone; k.stack.Connected(c.Frontend, c.Client) {
+			states[i] = flowstate.SocketOpen
+		}
+	}
+	return states, nil
+}
+
+// List implements userspace.Sockets.
+func (k *kernel) List(each func(c dpr.FlowKey, closing bool)) error {
+	for own, remote := range k.stack.Connections() {
+		each(dpr.FlowKey{Frontend: own, Client: remote}, false)
+	}
+	return nil
+}
+
+// Abort implements userspace.Sockets.
+func (k *kernel) Abort(wanted func(dpr.FlowKey, time.Duration) bool) (int, error) {
+	return k.stack.Abort(func(own, remote netip.AddrPort) bool { return wanted(dpr.FlowKey{Frontend: own, Client: remote}, 0) }), nil
+}
+
+// A routerDatapath is the datapath and the device of one router.
+type routerDatapath struct {
+	*userspace.Flows
+	kernel *kernel
+	in     chan dpr.Packet
+	closed chan struct{}
+	once   sync.Once
+}
+
+func newRouterDatapath(k *kernel) *routerDatapath {
+	return &routerDatapath{Flows: userspace.NewFlows(k, k, k), kernel: k, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
+}
+
+// Apply implements datapath.Datapath.
+func (l *routerDatapath) Apply(s datapath.State) error {
+	l.Prepare(s)
+	l.kernel.mu.Lock()
+	l.kernel.holds = s.Holds
+	l.kernel.mu.Unlock()
+	l.Restore(s.Peers)
+	return nil
+}
+
+// Run implements datapath.Datapath.
+func (l *routerDatapath) Run(ctx context.Context) error {
+	var notifying sync.WaitGroup
+	defer notifying.Wait()
+	notifying.Go(func() { must(l.Flows.Run(ctx)) })
+	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
+		l.kernel.host.awaitThaw()
+		_, err := l.AdoptConnections(func(netip.Addr) bool { return false })
+		must(err)
+	}
+	return nil
+}
+
+// ServedFlows implements datapath.Datapath.
+func (l *routerDatapath) ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
+	if l.kernel.host.busy.Load() {
+		return nil, syscall.EBUSY
+	}
+	return l.Flows.ServedFlows(peers, own)
+}
+
+func (l *routerDatapath) Read(pkts []dpr.Packet) (int, error) {
+	select {
+	case <-l.closed:
+		return 0, os.ErrClosed
+	case p := <-l.in:
+		buf := pkts[0].Buf
+		copy(buf[p.Off:], p.Bytes())
+		pkts[0] = p
+		pkts[0].Buf = buf
+		return 1, nil
+	}
+}
+
+func (l *routerDatapath) Write(pkts []dpr.Packet) (int, error) {
+	l.kernel.stack.TUN().Write(pkts) // errors do not matter once the stack is closed
+	return len(pkts), nil
+}
+
+func (l *routerDatapath) Close() error {
+	l.once.Do(func() { close(l.closed) })
+	return nil
+}

@@ -1,0 +1,82 @@
+package memnet
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo/resource"
+)
+
+// Clients dial three hosts in turn, between two reports. Only load notices tell a host that the others are as busy.
+func TestEvenClientsAreNotShuffled(t *testing.T) {
+	redirects := func(policy lb.Policy) (redirected int) {
+		synctest.Test(t, func(t *testing.T) {
+			c := newTestbed(t, 3)
+			for _, m := range c.machines {
+				m.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Policy = policy }
+			}
+			c.run(func() {
+				<-time.After(5 * time.Second)
+				for i := range 21 {
+					s := c.open(c.machines[i%3], 'e')
+					<-time.After(5 * time.Millisecond)
+					s.mu.Lock()
+					require.NotNil(t, s.by)
+					if s.by != s.entry {
+						redirected++
+					}
+					s.mu.Unlock()
+				}
+			})
+		})
+		return redirected
+	}
+	require.Zero(t, redirects(nil))
+	require.Positive(t, redirects(policies.PowerOfD{}), "the control uses only reports")
+}
+
+// Clients dial the first of three hosts. The second has no connections, but its program says that it is busy.
+func TestProgramsReportTheirLoad(t *testing.T) {
+	for name, report := range map[string]func(cfg *node.Config, percent int){
+		"by a function": func(cfg *node.Config, percent int) { cfg.Services[0].Load = func() int { return percent } },
+		"by a named resource": func(cfg *node.Config, percent int) {
+			cfg.Services[0].Policy, cfg.Resources = policies.ResourceLoad{D: policies.AllHosts}, resource.NewRegistry()
+			meter := func(time.Time) (resource.Use, error) { return resource.Use{Used: float64(percent), Capacity: 100}, nil }
+			require.NoError(t, cfg.Resources.Add(resource.Resource{Name: "workers", Meter: resource.MeterFunc(meter)}))
+		},
+	} {
+		served := func(percents ...int) (second, third int) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newTestbed(t, 3)
+				c.configure = func(m *machine, cfg *node.Config) {
+					cfg.Services[0].Policy = nil
+					report(cfg, percents[m.number])
+				}
+				c.run(func() {
+					<-time.After(5 * time.Second)
+					by := map[*machine]int{}
+					for range 12 {
+						s := c.open(c.machines[0], 'e')
+						<-time.After(5 * time.Millisecond)
+						s.mu.Lock()
+						by[s.by]++
+						s.mu.Unlock()
+					}
+					second, third = by[c.machines[1]], by[c.machines[2]]
+				})
+			})
+			return second, third
+		}
+		second, third := served(10, 90, 9)
+		require.Zero(t, second, name)
+		require.Positive(t, third, name)
+		second, _ = served(10, 9, 9)
+		require.Positive(t, second, "%s: the control", name)
+	}
+}

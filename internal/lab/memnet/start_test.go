@@ -1,0 +1,46 @@
+package memnet
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"testing"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/platform"
+	"go.uber.org/goleak"
+)
+
+func TestMain(m *testing.M) {
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
+	goleak.VerifyTestMain(m)
+}
+
+// A prepared machine has its parts open already. Its servers open their own sockets.
+type prepared struct {
+	platform.Machine
+	parts platform.Parts
+}
+
+func (m prepared) OpenParts(platform.Config) (platform.Parts, error) { return m.parts, nil }
+
+// startOn starts a node on the parts, as the command starts its own.
+func startOn(cfg node.Config, parts platform.Parts) (*node.Node, error) {
+	cfg.RequireRouter = true
+	return node.StartOn(prepared{parts: parts}, cfg)
+}
+
+// keep returns a function that closes the node when ctx is done.
+func keep(n *node.Node) func(context.Context) error {
+	return func(ctx context.Context) error { return errors.Join(n.Wait(ctx), n.Close()) }
+}
+
+// closeFirst closes a node at the end of a test, before the stacks that are running by now.
+func closeFirst(t *testing.T, n *node.Node) {
+	t.Cleanup(func() {
+		if err := errors.Join(n.Close(), n.Wait(context.Background())); err != nil {
+			t.Error(err)
+		}
+	})
+}

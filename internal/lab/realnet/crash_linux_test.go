@@ -1,0 +1,136 @@
+package realnet
+
+import (
+	"errors"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// withChild makes a cluster of two in which a's node, a process of its own, sends
+// all connections to b. Both servers are in this process and outlive a's node.
+func withChild(t *testing.T) (w *world, a, b *host, process *os.Process) {
+	t.Helper()
+	w = newWorld(t, false, "a", "b")
+	a, b = w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serve(t, port)
+	b.open(t, b.role("").config())
+	process = a.start(t, a.role("b"))
+	return w, a, b, process
+}
+
+// kill ends a process with SIGKILL.
+func kill(t *testing.T, p *os.Process) {
+	t.Helper()
+	require.NoError(t, p.Kill())
+	_, err := p.Wait()
+	require.NoError(t, err)
+}
+
+// A host whose router was killed serves at once, resets what was redirected through
+// it, and takes part again when the router is started again.
+func TestKilledRouter(t *testing.T) {
+	t.Parallel()
+	w, a, b, process := withChild(t)
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	require.NoError(t, redirected.echo())
+	beforeKill := dump(t, b.Host)
+	kill(t, process)
+
+	began := time.Now()
+	fresh := mustDial(t, w.client, a.at(port))
+	t.Logf("killed: a new connection was served after %v", time.Since(began))
+	require.Equal(t, "a", fresh.served)
+	if skip.HasLinux(6, 6) {
+		requireReset(t, redirected)
+	} else {
+		require.NoError(t, redirected.echo(), "tc filters outlive their process, even with NoPin")
+	}
+
+	a.start(t, a.role("b"))
+	again := servedBy(t, w.client, a.at(port), "b")
+	require.NoError(t, again.echo())
+	require.NoError(t, fresh.echo(), "what the host served meanwhile goes on")
+	requireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
+	w.requireAsNew(t, redirected, fresh, again)
+}
+
+// requireReset requires that a connection is reset as soon as its client sends data.
+func requireReset(t *testing.T, c *conn) {
+	t.Helper()
+	began := time.Now()
+	err := c.echo()
+	t.Logf("the redirected connection failed after %v: %v", time.Since(began), err)
+	require.True(t, errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE), "%v", err)
+}
+
+// Without pinning, connections end with the serving host's router. If it stays down they are reset, even
+// though its kernel still responds to pings: otherwise their clients would hang.
+func TestRouterThatStaysAway(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	t.Parallel()
+	w := newWorld(t, false, "a", "b", "c")
+	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
+	for _, h := range w.hosts {
+		h.serve(t, port)
+	}
+	a.open(t, a.role("b").config())
+	c.open(t, c.role("").config())
+	process := b.start(t, b.role(""))
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	kill(t, process)
+	requireReset(t, redirected)
+	require.Equal(t, "c", mustDialOnce(t, w, c.at(port)), "all others go on")
+	b.start(t, b.role(""))
+	w.requireAsNew(t)
+}
+
+// Nothing of a killed router is left once its successor has ended.
+func TestStartAfterKill(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serve(t, port)
+	before := dump(t, a.Host)
+	b.open(t, b.role("").config())
+	pinned := a.role("b")
+	pinned.Pin = lab.PinDir(t)
+	for range 2 {
+		kill(t, a.start(t, pinned))
+		require.NotEqual(t, before, dump(t, a.Host), "it had no time to undo anything")
+	}
+	a.start(t, pinned)
+	servedBy(t, w.client, a.at(port), "b").finish(t)
+	w.requireAsNew(t)
+	a.stop()
+	requireSame(t, before, dump(t, a.Host))
+}
+
+// While a router hangs, its host serves locally. When it resumes, it takes part again.
+func TestStoppedRouter(t *testing.T) {
+	t.Parallel()
+	w, a, _, process := withChild(t)
+	require.NoError(t, process.Signal(unix.SIGSTOP))
+	var meanwhile []*conn
+	for _, when := range []string{"at once", "after that"} {
+		began := time.Now()
+		c := servedBy(t, w.client, a.at(port), "a")
+		t.Logf("stopped: a new connection, dialled %s, was served after %v", when, time.Since(began))
+		require.NoError(t, c.echo())
+		meanwhile = append(meanwhile, c)
+	}
+	require.NoError(t, process.Signal(unix.SIGCONT))
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	require.NoError(t, redirected.echo())
+	require.NoError(t, errors.Join(meanwhile[0].echo(), meanwhile[1].echo()), "they go on when the router does")
+	w.requireAsNew(t, redirected, meanwhile[0], meanwhile[1])
+}

@@ -1,0 +1,208 @@
+package realnet
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"io"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// unplug takes a host off the network, as a power cut does.
+func (h *host) unplug(t *testing.T) {
+	t.Helper()
+	require.NoError(t, h.w.lab.SetLink(h.Host, false))
+}
+
+// plug puts it back.
+func (h *host) plug(t *testing.T) {
+	t.Helper()
+	require.NoError(t, h.w.lab.SetLink(h.Host, true))
+}
+
+func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE) }
+
+// A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
+// Other connections are unaffected.
+func TestDeadHost(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel() // most of it is waiting
+		w := newWorld(t, v6, "a", "b", "c")
+		a, b := w.hosts["a"], w.hosts["b"]
+		for name, to := range map[string]string{"a": "b", "b": "c", "c": "a"} {
+			h := w.hosts[name]
+			h.serve(t, port)
+			h.open(t, h.role(to).config())
+		}
+		w.await(t)
+		served := w.transfer(t, a, "b", opUpload)
+		idle := servedBy(t, w.client, a.at(port), "b")
+		require.NoError(t, idle.echo())
+		waiting := servedBy(t, w.client, a.at(port), "b") // stays silent
+		others := []*conn{
+			servedBy(t, w.client, b.at(port), "c"),
+			servedBy(t, w.client, w.hosts["c"].at(port), "a"), // neither enters nor is served there
+		}
+		eventually(t, "the upload is under way", func() bool { return served.moved.Load() > mebibyte/2 })
+		began := time.Now()
+		b.unplug(t)
+		for _, c := range others {
+			require.NoError(t, c.echo())
+		}
+		require.True(t, isReset(idle.echo()))
+		t.Logf("reset after %v", time.Since(began))
+		require.Greater(t, time.Since(began), 50*period, "its silence proves nothing at first")
+		require.True(t, isReset(<-served.done), "by its next repetition")
+		_, err := waiting.Read(make([]byte, 1))
+		require.True(t, isReset(err), "%v", err)
+		require.NotZero(t, a.node.Control().Status().DatapathStats.PeerGone)
+		for _, c := range others {
+			require.NoError(t, c.echo())
+		}
+		b.plug(t)
+		w.requireAsNew(t, others[0], others[1])
+	})
+}
+
+// Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
+// bound to their host's own address.
+func TestDeadHostWithoutTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel() // most of it is waiting
+		w := newWorld(t, v6, "a", "b", "c")
+		a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
+		for h, to := range map[*host]string{a: "c", b: "c", c: ""} {
+			h.serveAt(t, h.at(port))
+			cfg := h.role(to).config()
+			cfg.NoTakeover = true
+			h.open(t, cfg)
+		}
+		w.await(t)
+		b.awaitMode(t, "c", dpr.L2) // resets that went back through b would be lost
+		entered := []*transfer{w.transfer(t, b, "c", opUpload), w.transfer(t, b, "c", opDownload)}
+		others := []*transfer{w.transfer(t, a, "c", opUpload), w.transfer(t, c, "c", opDownload)}
+		for _, x := range slices.Concat(entered, others) {
+			eventually(t, "it is under way", func() bool { return x.moved.Load() > mebibyte/2 })
+		}
+		b.unplug(t)
+		for _, x := range entered {
+			err := <-x.done
+			require.True(t, isReset(err), "%v", err)
+		}
+		eventually(t, "c has counted them", func() bool { return c.node.Control().Status().Aborted == uint64(len(entered)) })
+		require.Empty(t, a.node.Control().Status().Takeovers)
+		for _, x := range others {
+			x.finish(t)
+		}
+		b.plug(t)
+		w.requireAsNew(t, others[0], others[1])
+	})
+}
+
+// A transfer goes on, in rounds of a mebibyte, until it fails or is stopped.
+type transfer struct {
+	*conn
+	moved  atomic.Int64
+	rounds atomic.Int64
+	pause  time.Duration // it makes the transfer slower still, unless hurry is set
+	hurry  atomic.Bool
+	stop   atomic.Bool
+	done   chan error
+}
+
+// transfer dials one host, is served by another, and starts uploading or downloading.
+func (w *world) transfer(t *testing.T, to *host, served string, op byte) *transfer {
+	t.Helper()
+	x := &transfer{conn: servedBy(t, w.client, to.at(port), served), done: make(chan error, 1)}
+	go func() { x.done <- x.run(op) }()
+	return x
+}
+
+func (x *transfer) run(op byte) error {
+	for !x.stop.Load() {
+		sum := sha256.New()
+		in, out := io.Reader(x), io.Writer(sum)
+		if op == opUpload {
+			in, out = stream(mebibyte), io.MultiWriter(x, sum)
+		}
+		if err := x.request(op, mebibyte); err != nil {
+			return err
+		}
+		if err := x.pace(out, in); err != nil {
+			return err
+		}
+		got := make([]byte, sha256.Size)
+		if _, err := io.ReadFull(x, got); err != nil {
+			return err
+		}
+		if !bytes.Equal(sum.Sum(nil), got) {
+			return errors.New("what arrived is not what was sent")
+		}
+		x.rounds.Add(1)
+	}
+	return nil
+}
+
+// pace moves a mebibyte slowly, so that many transfers do not saturate the machine.
+func (x *transfer) pace(to io.Writer, from io.Reader) error {
+	const chunk = 32 << 10
+	tick := time.NewTicker(5 * time.Millisecond)
+	defer tick.Stop()
+	for range mebibyte / chunk {
+		<-tick.C
+		if !x.hurry.Load() && !x.stop.Load() {
+			time.Sleep(x.pause)
+		}
+		n, err := io.CopyN(to, from, chunk)
+		x.moved.Add(n)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// finish requires that a transfer is still running, and ends it.
+func (x *transfer) finish(t *testing.T) {
+	t.Helper()
+	was := x.moved.Load()
+	eventually(t, "it goes on, or fails", func() bool { return x.moved.Load() > was+2*mebibyte || len(x.done) > 0 })
+	x.stop.Store(true)
+	require.NoError(t, <-x.done)
+}
+
+// When an entry host's router is killed, the connections that it redirected are reset. The peers' other
+// connections continue.
+func TestDeadEntryHost(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a", "b", "c")
+	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
+	for _, h := range w.hosts {
+		h.serve(t, port)
+	}
+	b.open(t, b.role("").config())
+	c.open(t, c.role("b").config())
+	process := a.start(t, a.role("b"))
+	entered := servedBy(t, w.client, a.at(port), "b")
+	other := servedBy(t, w.client, c.at(port), "b")
+	require.NoError(t, entered.echo())
+	require.Equal(t, 2, b.node.Control().Status().Conns.Served, "what a peer has redirected counts at once")
+	kill(t, process)
+	requireReset(t, entered)
+	require.NoError(t, other.echo())
+	a.start(t, a.role("b"))
+	w.requireAsNew(t, other)
+}

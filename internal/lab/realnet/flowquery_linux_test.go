@@ -1,0 +1,89 @@
+package realnet
+
+import (
+	"errors"
+	"net"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+)
+
+// abort resets the server's connections, as if it had been killed.
+func (s *server) abort(t *testing.T) {
+	t.Helper()
+	var errs []error
+	s.mu.Lock()
+	for c := range s.conns {
+		errs = append(errs, c.(*net.TCPConn).SetLinger(0), c.Close())
+	}
+	s.mu.Unlock()
+	require.NoError(t, errors.Join(errs...))
+}
+
+// newRedirectingWorld is a cluster in which a redirects everything to b, with b's server.
+func newRedirectingWorld(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a *host, served *server) {
+	t.Helper()
+	w = newWorld(t, v6, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	served = b.serve(t, port)
+	for h, to := range map[*host]string{a: "b", b: ""} {
+		cfg := h.role(to).config()
+		change(&cfg)
+		h.open(t, cfg)
+	}
+	w.await(t)
+	return w, a, served
+}
+
+func (h *host) countFlows(state flowstate.State) int {
+	return h.node.Control().Status().Engine.Flows[state]
+}
+
+// The entry host learns that a connection exists soon after its handshake. It learns that it is gone
+// soon after the server's reset, even though that bypasses the entry host.
+func TestConnectionsAreConfirmed(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel() // most of it is waiting
+		_, a, served := newRedirectingWorld(t, v6, func(*node.Config) {})
+		w := a.w
+		const conns = 50
+		for range conns {
+			servedBy(t, w.client, a.at(port), "b")
+		}
+		require.GreaterOrEqual(t, a.node.Control().Status().Engine.Open["b"][service], conns)
+		eventually(t, "all are confirmed", func() bool {
+			return a.countFlows(flowstate.Established) == conns && a.countFlows(flowstate.Unconfirmed) == 0
+		})
+		require.Equal(t, conns, a.node.Control().Status().Engine.Open["b"][service])
+		served.abort(t)
+		eventually(t, "all are known to be gone", func() bool { return a.node.Control().Status().Engine.Open["b"][service] == 0 })
+		eventually(t, "all are counted", func() bool { return a.node.Control().Status().FlowQueries.Gone >= uint64(conns) })
+	})
+}
+
+// Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
+func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serveAt(t, b.at(port))
+	for h, to := range map[*host]string{a: "b", b: ""} {
+		cfg := h.role(to).config()
+		cfg.TunnelPort = 7080
+		h.open(t, cfg)
+	}
+	w.await(t)
+	c := servedBy(t, w.client, a.at(port), "b")
+	eventually(t, "it is confirmed", func() bool {
+		return a.countFlows(flowstate.Established) == 1 && a.countFlows(flowstate.Unconfirmed) == 0
+	})
+	eventually(t, "b has said so", func() bool { return a.node.Control().Status().FlowQueries.Resolved > 0 })
+	require.Zero(t, a.node.Control().Status().FlowQueries.Gone)
+	require.NoError(t, c.echo())
+}

@@ -1,0 +1,108 @@
+package realnet
+
+import (
+	"net"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// nameDatagrams replies to each datagram with the host's name, until the test ends or close is called.
+func (h *host) nameDatagrams(t *testing.T) (close func()) {
+	t.Helper()
+	c, err := h.ListenPacket("udp", netip.AddrPortFrom(netip.IPv4Unspecified(), onHost.datagram).String())
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	go func() {
+		for b := make([]byte, 1); ; {
+			_, from, err := c.ReadFrom(b)
+			if err != nil {
+				return
+			}
+			_, _ = c.WriteTo([]byte(h.Name()), from)
+		}
+	}()
+	return func() { c.Close() }
+}
+
+// awaitName sends datagrams of one flow until a host of that name replies.
+func awaitName(t *testing.T, c net.Conn, name string) {
+	t.Helper()
+	eventually(t, name+" replies", func() bool { return queryName(c) == name })
+}
+
+// Nothing tells a UDP client that its server, or the path to it, is gone. So existing flows move to
+// another server, just like new ones.
+func TestDatagramsFindAnotherServer(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, "some of a peer's addresses")
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		from, to string
+		policy   lb.Policy // a's policy
+		lose     func(t *testing.T, w *world, closeServer map[string]func())
+	}{
+		"a peer's server is gone": {"b", "a", sendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
+		"own server is gone":      {"a", "b", policies.Random{}, func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["a"]() }},
+		"the path is blocked": {"b", "a", sendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
+			b := w.hosts["b"]
+			cfg := b.datagramConfig(policies.Stay{})
+			cfg.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(b.addr, b.addr.BitLen())}
+			require.NoError(t, b.Do(func() error { return b.node.Reconfigure(cfg) }))
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, false, "a", "b")
+			closeServer := make(map[string]func())
+			for name, h := range w.hosts {
+				closeServer[name] = h.nameDatagrams(t)
+				policy := lb.Policy(policies.Stay{})
+				if name == "a" {
+					policy = tt.policy
+				}
+				h.open(t, h.datagramConfig(policy))
+			}
+			w.await(t)
+			var old net.Conn
+			eventually(t, "a flow to "+tt.from, func() bool {
+				var err error
+				old, err = w.client.DialContext(t.Context(), "udp", w.hosts["a"].at(onHost.datagram).String())
+				require.NoError(t, err)
+				t.Cleanup(func() { old.Close() })
+				return queryName(old) == tt.from
+			})
+			tt.lose(t, w, closeServer)
+			awaitName(t, old, tt.to)
+			for range 10 {
+				c, err := w.client.DialContext(t.Context(), "udp", w.hosts["a"].at(onHost.datagram).String())
+				require.NoError(t, err)
+				awaitName(t, c, tt.to)
+				c.Close()
+			}
+		})
+	}
+}
+
+// queryName sends a datagram and returns the name of the host that replies promptly, if any.
+func queryName(c net.Conn) string {
+	b := make([]byte, 10)
+	_, _ = c.Write([]byte("?")) // any error refers to the previous datagram
+	_ = c.SetReadDeadline(time.Now().Add(20 * poll))
+	n, _ := c.Read(b)
+	return string(b[:n])
+}
+
+// datagramConfig returns a configuration with a single UDP service.
+func (h *host) datagramConfig(policy lb.Policy) node.Config {
+	cfg := h.role("").config()
+	cfg.Services = []node.Service{{Name: "datagrams", Proto: dpr.UDP, Port: onHost.datagram, Policy: policy}}
+	return cfg
+}

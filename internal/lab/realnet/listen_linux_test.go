@@ -1,0 +1,85 @@
+package realnet
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// Two routers on one host would capture each other's packets, whatever their ports.
+func TestSecondRouterIsRefused(t *testing.T) {
+	t.Parallel()
+	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
+	a := w.hosts["a"]
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	for _, h := range w.hosts {
+		cfg := h.role("").config()
+		cfg.ID, cfg.TunnelPort, cfg.ReportPort, cfg.Services[0].Port = "second", 7080, 7082, port+1
+		first := fmt.Sprintf("another router is running on this host (%q, process %d, ", h.Name(), os.Getpid())
+		require.ErrorContains(t, h.Do(func() error { _, err := startRequired(cfg); return err }), first)
+		require.ErrorContains(t, h.Do(func() error { return node.Check(cfg, nil) }), first)
+		require.ErrorContains(t, h.Do(func() error { return bpf.Remove("") }), first)
+		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []netip.AddrPort{h.at(6080), h.at(6082)}) }), "its successor")
+	}
+	require.NoError(t, redirected.echo())
+	require.Equal(t, "b", mustDial(t, w.client, a.at(port)).served)
+	require.Equal(t, "b", mustDial(t, w.client, w.hosts["b"].at(port)).served)
+}
+
+// The one log line names all missing capabilities, so that nobody has to find them by trial and error.
+func TestListenNamesMissingCapabilities(t *testing.T) {
+	t.Parallel()
+	a := newWorld(t, false, "a").hosts["a"]
+	for _, c := range []struct {
+		name, missing string
+		caps          uint64
+	}{
+		{"none", "CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON", 0},
+		{"only CAP_NET_ADMIN", "CAP_NET_RAW, CAP_BPF, CAP_PERFMON", 1 << unix.CAP_NET_ADMIN},
+		{"only CAP_BPF", "CAP_NET_ADMIN, CAP_NET_RAW, CAP_PERFMON", 1 << unix.CAP_BPF},
+		{"all but CAP_NET_RAW", "CAP_NET_RAW", 1<<unix.CAP_NET_ADMIN | 1<<unix.CAP_BPF | 1<<unix.CAP_PERFMON},
+		{"CAP_SYS_ADMIN covers BPF", "CAP_NET_ADMIN, CAP_NET_RAW", 1 << unix.CAP_SYS_ADMIN},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			log := logtest.New(t, "a")
+			cfg := a.role("").config()
+			cfg.Logger = log.Logger()
+			require.NoError(t, a.withCapabilities(c.caps|1<<unix.CAP_NET_BIND_SERVICE, func() error {
+				n, err := node.Start(cfg)
+				if err != nil {
+					return err
+				}
+				return n.Close()
+			}))
+			require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+			require.Contains(t, log.String(), "this process lacks "+c.missing+": ")
+		})
+	}
+}
+
+// withCapabilities calls f on the host, on a thread that has only the given capabilities.
+func (h *host) withCapabilities(caps uint64, f func() error) error {
+	return h.Do(func() error {
+		header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+		var all [2]unix.CapUserData
+		if err := unix.Capget(&header, &all[0]); err != nil {
+			return err
+		}
+		few := all
+		few[0].Effective, few[1].Effective = uint32(caps), uint32(caps>>32)
+		if err := unix.Capset(&header, &few[0]); err != nil {
+			return err
+		}
+		return errors.Join(f(), unix.Capset(&header, &all[0]))
+	})
+}

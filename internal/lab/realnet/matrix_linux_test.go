@@ -1,0 +1,262 @@
+package realnet
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// A site is a server's ports on its host.
+type site struct {
+	name                  string
+	stream, web, datagram uint16
+}
+
+// The servers are not adapted to carom: one is bound to its host's own address, and none sets the source
+// address of its datagrams.
+var (
+	onHost      = site{"host", port, 8080, 5000}
+	inContainer = site{"container", 81, 8081, 5001}
+)
+
+// services returns a host's services, which b serves.
+func (s site) services(h *host) []node.Service {
+	policy, both := sendTo("b"), []netip.Addr{h.Addr4(), h.Addr6()}
+	return []node.Service{
+		{Name: s.name + " stream", Port: s.stream, Policy: policy},
+		{Name: s.name + " web", Port: s.web, Policy: policy, Addrs: both},
+		{Name: s.name + " datagrams", Proto: dpr.UDP, Port: s.datagram, Policy: policy},
+	}
+}
+
+// HTTP, long transfers and long datagrams work in every forwarding mode.
+func TestEveryForwardingMode(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
+	t.Parallel()
+	for _, tt := range []struct {
+		name         string
+		place        byte // b's network
+		antiSpoofing bool
+		mode         dpr.ForwardingMode
+	}{
+		{"same link, direct", near, false, dpr.L2},
+		{"same link, through the entry host", near, true, dpr.TunnelAndBack},
+		{"routed, direct", far, false, dpr.Tunnel},
+		{"routed, through the entry host", far, true, dpr.TunnelAndBack},
+	} {
+		for family, v6 := range families {
+			t.Run(tt.name+", "+family, func(t *testing.T) {
+				t.Parallel() // half of it is waiting
+				w := newRoutedWorld(t, v6, map[string]byte{"b": tt.place})
+				if tt.antiSpoofing {
+					w.dropSpoofed(t)
+				}
+				hosts := w.serveSites(t)
+				a, b := w.hosts["a"], w.hosts["b"]
+				a.awaitMode(t, "b", tt.mode)
+				away := w.addAt(t, remote, "away", 102)
+				for _, s := range []site{onHost, inContainer} {
+					t.Run(s.name, func(t *testing.T) {
+						s.requireServed(t, w.client, a, 16*mebibyte)
+						s.requireServed(t, away, a, mebibyte)
+					})
+				}
+				t.Run("hairpin", func(t *testing.T) { onHost.requireServedBy(t, "a", b.Host, a, mebibyte) })
+				t.Run("no ICMP", func(t *testing.T) { w.requireServedWithoutICMP(t, hosts) })
+			})
+		}
+	}
+}
+
+// serveSites starts the nodes, and the servers of b. It returns the hosts that the servers
+// are on.
+func (w *world) serveSites(t *testing.T) []*lab.Host {
+	t.Helper()
+	b := w.hosts["b"]
+	inner, err := w.lab.AddContainer(b.Host, "b-container", lab.PublishedPort{Network: "tcp", Port: inContainer.stream, To: onHost.stream},
+		lab.PublishedPort{Network: "tcp", Port: inContainer.web, To: onHost.web},
+		lab.PublishedPort{Network: "udp", Port: inContainer.datagram, To: onHost.datagram})
+	require.NoError(t, err)
+	container := &host{Host: inner, w: w, addr: b.addr}
+	for _, h := range []*host{w.hosts["a"], b, container} {
+		h.serve(t, onHost.stream)
+		h.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web)) // dual-stack
+		h.serveDatagrams(t, onHost.datagram)
+	}
+	// A router that is starting or late leaves connections to its own host.
+	w.hosts["a"].serve(t, inContainer.stream)
+	w.hosts["a"].serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), inContainer.web))
+	for _, h := range w.hosts {
+		cfg := h.role("").config()
+		cfg.Services = append(onHost.services(h), inContainer.services(h)...)
+		cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")} // the hosts have networks of their own
+		h.open(t, cfg)
+	}
+	return []*lab.Host{b.Host, inner}
+}
+
+// requireServed requires that host b serves a client that dials host a.
+func (s site) requireServed(t *testing.T, client *lab.Host, a *host, size int64) {
+	t.Helper()
+	s.requireServedBy(t, "b", client, a, size)
+}
+
+// requireServedBy connects until the named host serves. On a busy machine a's router may be late, and
+// then a serves the connection itself. No connection may fail.
+func (s site) requireServedBy(t *testing.T, name string, client *lab.Host, a *host, size int64) {
+	t.Helper()
+	for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
+		for range polls(t, "HTTP is served by "+name) {
+			if get(t, client, netip.AddrPortFrom(addr, s.web)) == name {
+				break
+			}
+		}
+	}
+	eventually(t, "datagrams", func() bool { return echoes(t, client, a.at(s.datagram), 4000) })
+	c := servedBy(t, client, a.at(s.stream), name)
+	c.upload(t, size)
+	c.download(t, size)
+}
+
+// requireServedWithoutICMP requires that TCP finds the path MTU without ICMP from routers. It uses a
+// client whose path MTU nobody has cached.
+func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
+	t.Helper()
+	client := w.addAt(t, remote, "uninformed", 103)
+	for _, r := range w.routers {
+		dropTooBig(t, r)
+	}
+	for _, h := range append(servers, client) {
+		require.NoError(t, h.SetSysctl("net.ipv4.tcp_mtu_probing", "1"))
+		require.NoError(t, h.SetSysctl("net.ipv4.tcp_retries1", "1")) // soon
+	}
+	for _, s := range []site{onHost, inContainer} {
+		t.Run(s.name, func(t *testing.T) {
+			t.Parallel()
+			c := servedBy(t, client, w.hosts["a"].at(s.stream), "b")
+			c.upload(t, mebibyte)
+			c.download(t, mebibyte)
+		})
+	}
+}
+
+// dropTooBig stops a router from reporting packets that are too long.
+func dropTooBig(t *testing.T, router *lab.Host) {
+	t.Helper()
+	require.NoError(t, router.Do(func() error {
+		conn, err := nftables.New()
+		if err != nil {
+			return err
+		}
+		table := conn.AddTable(&nftables.Table{Name: "silence", Family: nftables.TableFamilyINet})
+		chain := conn.AddChain(&nftables.Chain{
+			Name: "output", Table: table, Type: nftables.ChainTypeFilter,
+			Hooknum: nftables.ChainHookOutput, Priority: nftables.ChainPriorityFilter,
+		})
+		for protocol, tooBig := range map[byte]byte{unix.IPPROTO_ICMP: 3, unix.IPPROTO_ICMPV6: 2} {
+			conn.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{
+				&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{protocol}},
+				&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Len: 1},
+				&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{tooBig}},
+				&expr.Verdict{Kind: expr.VerdictDrop},
+			}})
+		}
+		return conn.Flush()
+	}))
+}
+
+// serveHTTP responds to requests with the first letter of the host's name.
+func (h *host) serveHTTP(t *testing.T, at netip.AddrPort) {
+	t.Helper()
+	ln, err := h.Listen("tcp", at.String())
+	require.NoError(t, err)
+	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, h.Name()[:nameLen])
+	})}
+	done := make(chan error, 1)
+	go func() { done <- s.Serve(ln) }()
+	t.Cleanup(func() {
+		s.Close()
+		require.ErrorIs(t, <-done, http.ErrServerClosed)
+	})
+}
+
+// get returns the response, or nothing if the request fails.
+func get(t *testing.T, from *lab.Host, to netip.AddrPort) string {
+	t.Helper()
+	client := http.Client{
+		Transport: &http.Transport{DialContext: from.DialContext, DisableKeepAlives: true},
+		Timeout:   limit,
+	}
+	res, err := client.Get("http://" + to.String())
+	require.NoError(t, err)
+	defer res.Body.Close()
+	body, err := io.ReadAll(res.Body)
+	require.NoError(t, err)
+	return string(body)
+}
+
+// serveDatagrams replies to each datagram with its bytes reversed. It uses a wildcard socket, and ignores
+// the datagram's destination address.
+func (h *host) serveDatagrams(t *testing.T, port uint16) {
+	t.Helper()
+	h.serveDatagramsAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port)) // dual-stack
+}
+
+func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
+	t.Helper()
+	h.replyToDatagrams(t, at, func(b []byte, _ net.Addr) []byte { return reversed(b) })
+}
+
+func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []byte, from net.Addr) []byte) {
+	t.Helper()
+	c, err := h.ListenPacket("udp", at.String())
+	require.NoError(t, err)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		b := make([]byte, dpr.MaxPacket)
+		for {
+			n, from, err := c.ReadFrom(b)
+			if err != nil {
+				return
+			}
+			_, _ = c.WriteTo(reply(b[:n], from), from) // one that is too long for its path is lost
+		}
+	}()
+	t.Cleanup(func() {
+		c.Close()
+		<-done
+	})
+}
+
+// echoes reports whether a datagram comes back from the address that it went to.
+func echoes(t *testing.T, from *lab.Host, to netip.AddrPort, size int64) bool {
+	t.Helper()
+	c, err := from.DialContext(t.Context(), "udp", to.String())
+	require.NoError(t, err)
+	defer c.Close()
+	want, err := io.ReadAll(stream(size))
+	require.NoError(t, err)
+	got := make([]byte, dpr.MaxPacket)
+	if _, err := c.Write(want); err != nil {
+		return false
+	}
+	require.NoError(t, c.(*net.UDPConn).SetReadDeadline(time.Now().Add(limit/100)))
+	n, err := c.Read(got)
+	return err == nil && bytes.Equal(reversed(want), got[:n])
+}

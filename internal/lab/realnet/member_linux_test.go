@@ -1,0 +1,448 @@
+package realnet
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"os/exec"
+	"os/signal"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/songgao/water"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// eachMemberDatapath runs a test on both datapaths.
+func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
+	t.Parallel()
+	for _, datapath := range []node.Datapath{node.Userspace, node.BPF} {
+		t.Run(string(datapath), func(t *testing.T) {
+			t.Parallel()
+			test(t, datapath)
+		})
+	}
+}
+
+// join makes the host a member until the test ends.
+func (h *host) join(t *testing.T, cfg node.Config) *node.Node {
+	t.Helper()
+	logtest.Expect(t, logtest.ServerDown) // the test listens later, or never
+	cfg.Logger = h.loggerFor(t, cfg)
+	m := callOn(t, h, func() (*node.Node, error) { return node.Start(cfg) })
+	t.Cleanup(func() { require.NoError(t, m.Close()) })
+	return m
+}
+
+// callOn returns the result of calling f on a host.
+func callOn[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
+	t.Helper()
+	require.NoError(t, h.Do(func() (err error) {
+		result, err = f()
+		return err
+	}))
+	return result
+}
+
+func (h *host) hasRouter() bool {
+	var who string
+	err := h.Do(func() (err error) {
+		who, err = bpf.FindRouter()
+		return err
+	})
+	return err == nil && who != ""
+}
+
+func withTimeout(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+// Servers close their listener first when they shut down. Without pinning, redirected connections then need the
+// router both where they are served and where they enter. It ends after the last one.
+func TestConnectionsOutliveTheirListener(t *testing.T) {
+	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
+		w := newWorld(t, false, "a", "b")
+		a, b := w.hosts["a"], w.hosts["b"]
+		a.serve(t, port)
+		a.open(t, a.role("b").config())
+		cfg := b.role("a").config()
+		cfg.Datapath = datapath
+		m := b.join(t, cfg)
+		ln := callOn(t, b, func() (net.Listener, error) { return m.Listen(service) })
+		b.serveOn(t, ln)
+		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
+		served, entered := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a")
+
+		require.NoError(t, ln.Close())
+		require.Equal(t, "a", mustDialOnce(t, w, b.at(port)), "its own clients are redirected")
+		awaitServer(t, w.client, a.at(port))
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)), "the peer is told")
+		require.NoError(t, errors.Join(served.echo(), entered.echo()))
+		stopped := make(chan error, 1)
+		go func() { stopped <- m.Shutdown(withTimeout(t, limit)) }()
+		for open := []*conn{served, entered}; len(open) > 0; open = open[1:] {
+			for range 5 {
+				time.Sleep(period)
+				for _, c := range open {
+					require.NoError(t, c.echo())
+				}
+			}
+			require.ErrorIs(t, m.WaitReady(t.Context()), net.ErrClosed)
+			require.True(t, b.hasRouter())
+			require.NoError(t, open[0].Close())
+		}
+		require.NoError(t, <-stopped)
+		require.False(t, b.hasRouter())
+	})
+}
+
+// mustDialOnce opens and closes a connection, and returns who served it.
+func mustDialOnce(t *testing.T, w *world, to netip.AddrPort) string {
+	t.Helper()
+	c := mustDial(t, w.client, to)
+	require.NoError(t, c.Close())
+	return c.served
+}
+
+func TestListenersCloseSeparately(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
+	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
+		const tlsPort, quicPort = 443, 444
+		w := newWorld(t, false, "a", "b")
+		a, b := w.hosts["a"], w.hosts["b"]
+		config := func(h *host, sendTo string) node.Config {
+			cfg, policy := h.role(sendTo).config(), h.role(sendTo).policy()
+			cfg.Services = append(cfg.Services,
+				node.Service{Name: "tls", Port: tlsPort, Policy: policy}, node.Service{Name: "quic", Port: quicPort, Proto: dpr.UDP})
+			cfg.Datapath = datapath
+			return cfg
+		}
+		a.serve(t, port)
+		a.serve(t, tlsPort)
+		a.open(t, config(a, "b"))
+		m := b.join(t, config(b, ""))
+		listen := func(service string) net.Listener {
+			ln := callOn(t, b, func() (net.Listener, error) { return m.Listen(service) })
+			b.serveOn(t, ln)
+			return ln
+		}
+		listen(service)
+		tls := listen("tls")
+		quic := callOn(t, b, func() (net.PacketConn, error) { return m.ListenPacket("quic") })
+		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
+		old := servedBy(t, w.client, a.at(tlsPort), "b")
+		require.Equal(t, "b", mustDialOnce(t, w, b.at(tlsPort)))
+		healthy := func(service string) bool { return m.Status().Services[service].Healthy }
+		require.True(t, healthy("quic"))
+
+		require.NoError(t, errors.Join(tls.Close(), quic.Close()))
+		require.False(t, healthy("tls"), "at once")
+		eventually(t, "the node notices that the socket is closed", func() bool { return !healthy("quic") })
+		awaitServer(t, w.client, a.at(tlsPort))
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(tlsPort)))
+		require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close(), "the other service goes on")
+		require.NoError(t, old.echo())
+
+		listen("tls")
+		require.NoError(t, servedBy(t, w.client, a.at(tlsPort), "b").Close())
+	})
+}
+
+// A program gets the router when the one before it ends, and keeps serving while its own fails and starts again.
+func TestMemberOutlivesRouters(t *testing.T) {
+	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
+		w := newWorld(t, false, "a")
+		a := w.hosts["a"]
+		log := logtest.New(t, "a")
+		cfg := a.role("").config()
+		cfg.Datapath = datapath
+		first := a.join(t, cfg)
+		cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		if datapath == node.Userspace {
+			cfg.TUN = callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
+		}
+		m := a.join(t, cfg)
+		a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return m.Listen(service) }))
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
+		err := m.WaitReady(withTimeout(t, period))
+		require.ErrorIs(t, err, node.ErrRouterRunning)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Nil(t, m.Control().Router())
+		require.Equal(t, 1, strings.Count(log.String(), "starts its own when the other one ends"), log.String())
+
+		cfg.Services = append(cfg.Services, node.Service{Name: "later", Port: port + 1})
+		require.NoError(t, m.Reconfigure(cfg))
+		m.Drain(node.StopRedirecting)
+		require.NoError(t, first.Close())
+		eventually(t, "the router starts", func() bool { return m.Status().Alone == nil })
+		require.Contains(t, m.Control().Router().Status().Services, "later")
+		require.True(t, m.Control().Router().Status().Drain.NoRedirects)
+
+		if cfg.TUN != nil {
+			require.NoError(t, cfg.TUN.Close())
+		} else {
+			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName("carom0") })))
+		}
+		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
+		eventually(t, "the router starts again", func() bool { return m.Status().Alone == nil })
+		require.Equal(t, 1, strings.Count(log.String(), "the router has failed"), log.String())
+		require.NoError(t, m.Reconfigure(cfg), "the TUN is gone, but has not changed")
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
+		require.NoError(t, m.Shutdown(withTimeout(t, limit)))
+	})
+}
+
+// An embedding server is replaced under load, the two processes overlapping: no request fails, and it is
+// balanced again within 5 s.
+func TestServerIsReplacedUnderLoad(t *testing.T) {
+	logtest.Expect(t, "serves without a router")
+	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
+		for _, name := range []string{"shared socket", "SO_REUSEPORT", "no pin"} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				replaceUnderLoad(t, datapath, name == "shared socket", name != "no pin")
+			})
+		}
+	})
+}
+
+func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool) {
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	b.embed(t, embedder{Role: b.role("a"), Name: "b", Datapath: datapath}, nil)
+	var socket *os.File
+	if shared {
+		socket = callOn(t, a, listenRaw)
+		defer socket.Close()
+	}
+	e := embedder{Role: a.role("b"), Name: "old", Datapath: datapath}
+	if pinned {
+		e.Role.Pin = lab.PinDir(t)
+	} else { // with so few ports, the client often dials a from a port that it has just used for b
+		require.NoError(t, w.client.SetSysctl("net.ipv4.ip_local_port_range", "20000 20599"))
+		require.NoError(t, w.client.SetSysctl("net.ipv4.tcp_max_tw_buckets", "0"))
+	}
+	old := a.embed(t, e, socket)
+
+	// Each host redirects to the other, so the cluster is balancing if both serve for each other.
+	var viaA, viaB atomic.Value // who served last
+	stop := make(chan struct{})
+	var clients sync.WaitGroup
+	var requests atomic.Int64
+	halt := sync.OnceFunc(func() { close(stop); clients.Wait() })
+	defer halt()
+	for range 3 {
+		for entry, last := range map[*host]*atomic.Value{a: &viaA, b: &viaB} {
+			clients.Go(func() {
+				for client := w.httpClient(); !isDone(stop); requests.Add(1) {
+					name, err := getName(client, entry)
+					if err != nil {
+						t.Errorf("a request to %s failed: %v", entry.Name(), err)
+						return
+					}
+					last.Store(name)
+				}
+			})
+		}
+	}
+	balanced := func(name string) func() bool {
+		return func() bool { return t.Failed() || viaA.Load() == "b" && viaB.Load() == name }
+	}
+	eventually(t, "balanced at first", balanced("old"))
+	var lasting net.Conn
+	if pinned { // the old program must leave this one to the new router
+		lasting = upgrade(t, w, a, "b")
+	}
+
+	e.Name = "new"
+	a.embed(t, e, socket)
+	began := time.Now()
+	require.NoError(t, old.Process.Signal(unix.SIGTERM))
+	require.NoError(t, old.Wait())
+	viaA.Store("")
+	eventually(t, "balanced again", balanced("new"))
+	took := time.Since(began)
+	halt()
+	t.Logf("balanced again after %v; %d requests", took.Round(time.Millisecond), requests.Load())
+	if pinned {
+		require.NoError(t, lasting.SetDeadline(time.Now().Add(limit)))
+		_, err := io.WriteString(lasting, "x")
+		require.NoError(t, err)
+		_, err = io.ReadFull(lasting, make([]byte, 1))
+		require.NoError(t, err)
+	}
+}
+
+// listenRaw returns a listening socket for children to inherit. One from TCPListener.File would be made
+// blocking at each start, also for the child that accepts from it already.
+func listenRaw() (*os.File, error) {
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	return os.NewFile(uintptr(fd), "socket"), errors.Join(unix.Bind(fd, &unix.SockaddrInet4{Port: port}), unix.Listen(fd, 128))
+}
+
+func isDone(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+// httpClient returns a client that makes a connection for each request, and so repeats none.
+func (w *world) httpClient() *http.Client {
+	return &http.Client{Timeout: limit, Transport: &http.Transport{DialContext: w.client.DialContext, DisableKeepAlives: true}}
+}
+
+func getName(client *http.Client, entry *host) (string, error) {
+	r, err := client.Get("http://" + entry.at(port).String())
+	if err != nil {
+		return "", err
+	}
+	defer r.Body.Close()
+	name, err := io.ReadAll(r.Body)
+	return string(name), err
+}
+
+// upgrade returns a connection on which the named embedder echoes.
+func upgrade(t *testing.T, w *world, entry *host, name string) (c net.Conn) {
+	t.Helper()
+	eventually(t, "served by "+name, func() bool {
+		var err error
+		if c, err = w.client.DialContext(t.Context(), "tcp", entry.at(port).String()); err != nil {
+			return false
+		}
+		fmt.Fprint(c, "GET /echo HTTP/1.0\r\n\r\n")
+		if got, _ := bufio.NewReader(c).ReadString('\n'); got == name+"\n" {
+			return true
+		}
+		c.Close()
+		return false
+	})
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// embedderVariable holds the embedder that a child process is, as JSON.
+const embedderVariable = "CAROM_NODE_EMBEDDER"
+
+// An embedder is a web server that responds with its name, and shuts down at SIGTERM.
+type embedder struct {
+	Role     role
+	Name     string
+	Datapath node.Datapath
+	Inherits bool // its socket is file 3; otherwise it opens one with SO_REUSEPORT
+}
+
+// embed starts an embedder, and returns when it serves. The socket may be nil.
+func (h *host) embed(t *testing.T, e embedder, socket *os.File) *exec.Cmd {
+	t.Helper()
+	cmd := exec.Command("/proc/self/exe")
+	if socket != nil {
+		e.Inherits, cmd.ExtraFiles = true, []*os.File{socket}
+	}
+	spec, err := json.Marshal(e)
+	require.NoError(t, err)
+	cmd.Env, cmd.Stderr = append(os.Environ(), embedderVariable+"="+string(spec)), logtest.NewChecked(t, h.Name())
+	out, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, h.Start(cmd))
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	})
+	require.Equal(t, ready, readLine(t, bufio.NewReader(out)))
+	return cmd
+}
+
+// runEmbedder is the main function of an embedder.
+func runEmbedder(spec string) int {
+	var e embedder
+	err := json.Unmarshal([]byte(spec), &e)
+	if err == nil {
+		err = e.run()
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, e.Name, err)
+		return 1
+	}
+	return 0
+}
+
+func (e embedder) run() error {
+	signals, stop := signal.NotifyContext(context.Background(), unix.SIGTERM)
+	defer stop()
+	socket, err := e.listen()
+	if err != nil {
+		return err
+	}
+	cfg := e.Role.config()
+	cfg.Datapath = e.Datapath
+	m, err := node.Start(cfg)
+	if err != nil {
+		return err
+	}
+	defer m.Close()
+	ln, err := m.Adopt(service, socket)
+	if err != nil {
+		return err
+	}
+	go http.Serve(ln, e)
+	fmt.Println(ready)
+	<-signals.Done()
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	defer cancel()
+	return m.Shutdown(ctx)
+}
+
+func (e embedder) listen() (net.Listener, error) {
+	if e.Inherits {
+		f := os.NewFile(3, "socket")
+		defer f.Close()
+		return net.FileListener(f)
+	}
+	lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) (err error) {
+		_ = c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1) })
+		return err
+	}}
+	return lc.Listen(context.Background(), "tcp", ":80")
+}
+
+func (e embedder) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path != "/echo" {
+		time.Sleep(20 * time.Millisecond) // so that requests are under way at any moment
+		fmt.Fprint(w, e.Name)
+		return
+	}
+	if c, _, err := http.NewResponseController(w).Hijack(); err == nil {
+		defer c.Close()
+		fmt.Fprintln(c, e.Name)
+		_, _ = io.Copy(c, c)
+	}
+}

@@ -1,0 +1,39 @@
+package realnet
+
+import (
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// After its interface is deleted and recreated, a host still works as an entry host and as a serving
+// host.
+func TestInterfaceMadeAgain(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "the interface is gone", "address-gone")
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel()
+		w := newWorld(t, v6, "a", "b")
+		a, b := w.hosts["a"], w.hosts["b"]
+		for _, h := range []*host{a, b} {
+			h.serve(t, port)
+			h.open(t, h.role("b").config()) // b serves everything
+		}
+		w.await(t)
+		for _, h := range []*host{a, b} {
+			plug, err := w.lab.Unplug(h.Host, 0, lab.Port{Addrs: []netip.Prefix{
+				netip.PrefixFrom(h.Addr4(), 24), netip.PrefixFrom(h.Addr6(), 64),
+			}})
+			require.NoError(t, err)
+			missing := func() []string { return h.node.Control().Status().DatapathStats.Missing }
+			eventually(t, "the interface is missed", func() bool { return len(missing()) == 1 })
+			require.NoError(t, plug())
+			eventually(t, "the interface is back", func() bool { return len(missing()) == 0 })
+			servedBy(t, w.client, a.at(port), "b").download(t, mebibyte)
+		}
+	})
+}

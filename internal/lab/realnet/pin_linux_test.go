@@ -1,0 +1,196 @@
+package realnet
+
+import (
+	"io"
+	"net"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// A pinnedPair is a world in which a redirects to b. Both pin in the same folder.
+type pinnedPair struct {
+	*world
+	a, b    *host
+	folder  string
+	configs map[string]node.Config
+	logs    map[string]*logtest.Log
+	before  map[string][]string // the hosts without nodes
+}
+
+func newPinnedPair(t *testing.T) *pinnedPair {
+	t.Helper()
+	w := newWorld(t, false, "a", "b")
+	p := &pinnedPair{
+		world: w, a: w.hosts["a"], b: w.hosts["b"], folder: lab.PinDir(t),
+		configs: map[string]node.Config{}, logs: map[string]*logtest.Log{}, before: map[string][]string{},
+	}
+	for name, h := range w.hosts {
+		h.serve(t, port)
+		p.before[name], p.logs[name] = dump(t, h.Host), logtest.New(t, name)
+		cfg := h.role("b").config()
+		cfg.Pin, cfg.NoPin, cfg.Logger = p.folder, false, p.logs[name].Logger()
+		p.configs[name] = cfg
+		h.open(t, cfg)
+	}
+	return p
+}
+
+func (p *pinnedPair) reopen(t *testing.T, hosts ...*host) {
+	t.Helper()
+	for _, h := range hosts {
+		h.open(t, p.configs[h.Name()])
+	}
+}
+
+// stayLines counts the lines in a host's log that say that its state stays.
+func (p *pinnedPair) stayLines(h *host) int {
+	return strings.Count(p.logs[h.Name()].String(), "stays in the kernel")
+}
+
+func (p *pinnedPair) requireNothingLeft(t *testing.T) {
+	t.Helper()
+	left, err := filepath.Glob(filepath.Join(p.folder, "*"))
+	require.NoError(t, err)
+	require.Empty(t, left, "a: %s\nb: %s", p.logs["a"], p.logs["b"])
+	for name, h := range p.hosts {
+		requireSame(t, p.before[name], dump(t, h.Host), name)
+	}
+}
+
+// Nodes that stop right after their redirected connections have ended leave nothing behind.
+func TestCleanEndRemovesThePins(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
+		return
+	}
+	stops := map[string]func(a, b *host){
+		"entry host first":   func(a, b *host) { a.stop(); b.stop() },
+		"serving host first": func(a, b *host) { b.stop(); a.stop() },
+		"together": func(a, b *host) {
+			var stopping sync.WaitGroup
+			stopping.Go(a.stop)
+			b.stop()
+			stopping.Wait()
+		},
+	}
+	for _, name := range []string{"entry host first", "serving host first", "together"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel() // most of it is waiting
+			p := newPinnedPair(t)
+			for range 5 {
+				servedBy(t, p.client, p.a.at(port), "b").finish(t)
+			}
+			stops[name](p.a, p.b)
+			p.requireNothingLeft(t)
+			require.Zero(t, p.stayLines(p.a)+p.stayLines(p.b))
+		})
+	}
+}
+
+// finish makes a last request, and returns when both ends have closed.
+func (c *conn) finish(t *testing.T) {
+	t.Helper()
+	require.NoError(t, c.echo())
+	require.NoError(t, c.CloseWrite())
+	_, err := c.Read(make([]byte, 1))
+	require.ErrorIs(t, err, io.EOF)
+}
+
+// An open connection keeps the state of both hosts, until Remove ends it.
+func TestOpenConnectionKeepsThePins(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
+		return
+	}
+	p := newPinnedPair(t)
+	remove := func(h *host) error {
+		return h.Do(func() error { return node.Remove(t.Context(), p.configs[h.Name()]) })
+	}
+	c := servedBy(t, p.client, p.a.at(port), "b")
+	require.ErrorContains(t, remove(p.a), "another router is running")
+	for _, h := range []*host{p.a, p.b} {
+		h.stop()
+		require.Equal(t, 1, p.stayLines(h), p.logs[h.Name()])
+		c.download(t, mebibyte)
+		c.upload(t, mebibyte)
+	}
+
+	require.ErrorIs(t, remove(p.b), unix.ECONNREFUSED, "a's node is not running")
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	_, err := c.Read(make([]byte, 1))
+	require.True(t, isReset(err), err)
+	require.ErrorIs(t, remove(p.a), node.ErrNoPeerNotified)
+	p.requireNothingLeft(t)
+	require.ErrorIs(t, remove(p.a), node.ErrNoPeerNotified, "it tries although nothing is pinned")
+	p.reopen(t, p.a, p.b)
+	p.requireAsNew(t)
+}
+
+// When an entry host is removed, its peers reset the connections that they serve for it.
+func TestRemoveTellsThePeers(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
+		return
+	}
+	p := newPinnedPair(t)
+	c := servedBy(t, p.client, p.a.at(port), "b")
+	p.a.stop()
+	require.NoError(t, p.a.Do(func() error { return node.Remove(t.Context(), p.configs["a"]) }))
+	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
+	_, err := c.Read(make([]byte, 1))
+	require.True(t, isReset(err), err)
+	p.reopen(t, p.a)
+	p.requireAsNew(t)
+	p.a.stop()
+	p.b.stop()
+	p.requireNothingLeft(t)
+}
+
+// Without pinning nothing would translate a connection any more, so a clean end resets it.
+func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
+	t.Parallel()
+	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
+	a, b := w.hosts["a"], w.hosts["b"]
+	redirected, direct := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "b")
+	b.stop()
+	require.NoError(t, redirected.SetDeadline(time.Now().Add(limit)))
+	_, err := redirected.Read(make([]byte, 1))
+	require.True(t, isReset(err), err)
+	require.NoError(t, direct.echo())
+	b.start(t, b.role(""))
+	w.requireAsNew(t, direct)
+}
+
+// A program drains before it exits. Its next run must take connections, even if the state has stayed.
+func TestListenIsNotDrainingAfterARestart(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
+		return
+	}
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	b.serve(t, port)
+	b.open(t, b.role("a").config())
+	cfg := a.role("b").config()
+	cfg.Pin, cfg.NoPin = lab.PinDir(t), false
+	listen := func() *node.Node {
+		n := a.join(t, cfg)
+		a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return n.Listen(service) }))
+		return n
+	}
+	n := listen()
+	redirected := servedBy(t, w.client, a.at(port), "b")
+	require.NoError(t, n.Shutdown(withTimeout(t, limit)), "it does not wait for a connection that survives it")
+	require.DirExists(t, cfg.Pin)
+
+	n = listen()
+	require.NoError(t, servedBy(t, w.client, b.at(port), "a").echo())
+	require.Zero(t, n.Control().Status().Drain)
+	require.NoError(t, redirected.echo())
+}

@@ -1,0 +1,85 @@
+package realnet
+
+import (
+	"net/netip"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// suppressResets calls node.SuppressResets on the host, for a range of ports that begins with the service's.
+func (h *host) suppressResets(t *testing.T, limit time.Duration) {
+	cfg := node.Config{Services: []node.Service{{Port: port, MorePorts: []node.PortRange{{First: port + 1}}}}}
+	require.NoError(t, h.Do(func() error { return node.SuppressResets(cfg, limit) }))
+}
+
+// requireRefusal dials a closed port. The client repeats its SYN until a reset gets through.
+func requireRefusal(t *testing.T, from *lab.Host, to netip.AddrPort, why string) {
+	t.Helper()
+	_, err := from.DialContext(t.Context(), "tcp", to.String())
+	require.ErrorIs(t, err, syscall.ECONNREFUSED, why)
+}
+
+// A host reboots after a power cut, and its kernel is up before its router. A connection that it had
+// redirected to a peer survives, whether or not the host's own server is listening yet.
+func TestSuppressResets(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, logtest.ServerDown)
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		datapath    node.Datapath
+		v6, listens bool
+	}{
+		"BPF, with a server": {node.BPF, false, true}, "BPF, IPv6": {node.BPF, true, false},
+		"user space": {node.Userspace, false, false}, "user space, IPv6, with a server": {node.Userspace, true, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel() // most of it is waiting
+			w := newWorld(t, tt.v6, "a", "b")
+			a, b := w.hosts["a"], w.hosts["b"]
+			a.serve(t, port)
+			b.serve(t, port)
+			b.open(t, b.role("").config())
+			a.start(t, a.role("b"))
+			c := servedBy(t, w.client, a.at(port), "b")
+			require.NoError(t, c.echo())
+
+			require.NoError(t, w.lab.PowerOff(a.Host))
+			again, err := w.lab.AddHost("a", addrsOn(near, 1)...)
+			require.NoError(t, err)
+			a.Host = again
+			cfg := a.role("b").config()
+			cfg.Datapath = tt.datapath
+			a.suppressResets(t, time.Hour)
+			if tt.listens {
+				a.serve(t, port)
+			}
+			echoed := make(chan error, 1)
+			go func() { echoed <- c.echo() }()
+			eventually(t, "its segment was repeated", func() bool { return c.info(t).Total_retrans > 1 })
+			require.Empty(t, echoed)
+			a.open(t, cfg)
+			require.NoError(t, <-echoed)
+
+			requireRefusal(t, w.client, a.at(port+1), "the router has ended the guard")
+			a.suppressResets(t, time.Hour)
+			requireRefusal(t, w.client, a.at(port+1), "beside a router the guard does nothing")
+		})
+	}
+}
+
+func TestSuppressResetsHasLimits(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a")
+	a := w.hosts["a"]
+	a.suppressResets(t, time.Hour)
+	requireRefusal(t, w.client, a.at(port+2), "another port")
+	requireRefusal(t, a.Host, a.at(port), "a health check")
+	a.suppressResets(t, 0)
+	requireRefusal(t, w.client, a.at(port), "the time is up")
+}

@@ -1,0 +1,186 @@
+package realnet
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+)
+
+const mebibyte = 1 << 20
+
+// longTransfer is a size that is large enough to show a connection's cost.
+const longTransfer int64 = 64 * mebibyte
+
+// traffic is what a host has counted between two moments.
+type traffic struct {
+	engine  map[string]uint64
+	total   uint64
+	errors  uint64
+	capture datapath.Stats
+}
+
+// since returns what the host has counted since the given status.
+func (h *host) since(before status.Status) traffic {
+	now := h.node.Control().Status()
+	d := traffic{
+		engine: make(map[string]uint64),
+		errors: now.Engine.Errors - before.Engine.Errors,
+		capture: datapath.Stats{
+			Local:         now.DatapathStats.Local - before.DatapathStats.Local,
+			CapturedSYN:   now.DatapathStats.CapturedSYN - before.DatapathStats.CapturedSYN,
+			CapturedOther: now.DatapathStats.CapturedOther - before.DatapathStats.CapturedOther,
+			FailOpen:      now.DatapathStats.FailOpen - before.DatapathStats.FailOpen,
+			Offloaded:     now.DatapathStats.Offloaded - before.DatapathStats.Offloaded,
+			FromPeers:     now.DatapathStats.FromPeers - before.DatapathStats.FromPeers,
+			ToClients:     now.DatapathStats.ToClients - before.DatapathStats.ToClients,
+		},
+	}
+	for v, n := range now.Engine.Verdicts {
+		if n -= before.Engine.Verdicts[v]; n > 0 {
+			d.engine[v] = n
+			d.total += n
+		}
+	}
+	return d
+}
+
+// countFragments returns how many packets the host's kernel has fragmented or reassembled.
+func countFragments(t *testing.T, h *lab.Host) (n uint64) {
+	t.Helper()
+	var names []string
+	for line := range strings.Lines(readNetwork(t, h, "snmp")) {
+		words := strings.Fields(line)
+		switch {
+		case words[0] != "Ip:":
+		case names == nil:
+			names = words
+		default:
+			for i, name := range names {
+				n += fragmentCount(t, name, words[i])
+			}
+		}
+	}
+	require.Contains(t, names, "FragCreates")
+	for line := range strings.Lines(readNetwork(t, h, "snmp6")) {
+		words := strings.Fields(line)
+		n += fragmentCount(t, strings.TrimPrefix(words[0], "Ip6"), words[1])
+	}
+	return n
+}
+
+func fragmentCount(t *testing.T, name, value string) uint64 {
+	t.Helper()
+	if name != "FragCreates" && name != "ReasmReqds" {
+		return 0
+	}
+	n, err := strconv.ParseUint(value, 10, 64)
+	require.NoError(t, err)
+	return n
+}
+
+// A redirected transfer arrives intact and unfragmented at an MTU of 1500. It bypasses the engines, and
+// the replies bypass the entry host.
+func TestRedirectedTransfer(t *testing.T) {
+	t.Parallel()
+	sizes := map[bool]int64{false: 4 * longTransfer, true: longTransfer / 2} // by v6
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		w := newCluster(t, v6, map[string]string{"a": "b", "b": ""})
+		a, b, size := w.hosts["a"], w.hosts["b"], sizes[v6]
+
+		t.Run("download", func(t *testing.T) {
+			c := servedBy(t, w.client, a.at(port), "b")
+			entry, serving := a.node.Control().Status(), b.node.Control().Status()
+			began := time.Now()
+			c.download(t, size)
+			took := time.Since(began)
+			var in, out traffic
+			eventually(t, "no packet is under way", func() bool {
+				in, out = a.since(entry), b.since(serving)
+				return in.capture.Offloaded == out.capture.FromPeers
+			})
+			logTraffic(t, "download", size, took, in, out)
+			sent := uint64(c.info(t).Segs_out)
+			t.Logf("the client sent %d segments and received %d", sent, c.info(t).Segs_in)
+
+			require.NotZero(t, in.capture.Offloaded)
+			require.LessOrEqual(t, in.capture.Offloaded, sent, "entry host: the client's packets only")
+			require.Zero(t, in.capture.ToClients, "entry host: no reply packet")
+			for _, host := range []traffic{in, out} {
+				require.Zero(t, host.total, "all is offloaded")
+				require.Zero(t, host.capture.CapturedSYN+host.capture.CapturedOther)
+			}
+		})
+		t.Run("upload", func(t *testing.T) {
+			c := servedBy(t, w.client, a.at(port), "b")
+			entry, serving := a.node.Control().Status(), b.node.Control().Status()
+			began := time.Now()
+			c.upload(t, size)
+			logTraffic(t, "upload", size, time.Since(began), a.since(entry), b.since(serving))
+			t.Logf("the client sends segments of %d bytes, with timestamps", c.info(t).Snd_mss)
+			require.Zero(t, a.since(entry).errors, "nobody had to be told that a packet is too big")
+		})
+		for _, h := range []*lab.Host{a.Host, b.Host, w.client} {
+			require.Zero(t, countFragments(t, h), h.Name())
+		}
+	})
+}
+
+func logTraffic(t *testing.T, what string, size int64, took time.Duration, entry, serving traffic) {
+	t.Helper()
+	t.Logf("%s of %d MiB in %v, %.2f Gbit/s; engines: entry %v, serving %v", what, size/mebibyte,
+		took.Round(time.Millisecond), float64(size)*8/1e9/took.Seconds(), entry.engine, serving.engine)
+}
+
+// After its SYN, a local connection never passes through the router, and a spoofed SYN does not harm it.
+func TestLocalConnection(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		w := newCluster(t, v6, map[string]string{"a": ""})
+		a := w.hosts["a"]
+		c := mustDial(t, w.client, a.at(port))
+		t.Logf("until it is served: engine %v", a.node.Control().Status().Engine.Verdicts)
+		before := a.node.Control().Status()
+		c.download(t, longTransfer)
+		c.upload(t, longTransfer)
+		d := a.since(before)
+		t.Logf("two transfers: engine %v, capture %+v", d.engine, d.capture)
+		require.Zero(t, d.total)
+		require.Zero(t, d.capture.CapturedSYN+d.capture.CapturedOther)
+		require.NotZero(t, d.capture.Local)
+
+		before = a.node.Control().Status()
+		forgeSYNs(t, w, c, a)
+		eventually(t, "the forged SYNs have come", func() bool {
+			return a.since(before).capture.Local >= forgedSYNs
+		})
+		require.Zero(t, a.since(before).total, "they meet the socket")
+		c.download(t, longTransfer)
+		require.NoError(t, c.echo())
+		require.Zero(t, a.since(before).total)
+	})
+}
+
+const forgedSYNs = 64
+
+// forgeSYNs sends SYNs from the evil host that seem to come from c's client, with widely spread sequence
+// numbers.
+func forgeSYNs(t *testing.T, w *world, c *conn, to *host) {
+	t.Helper()
+	for i := range uint32(forgedSYNs) {
+		w.forge(t, dprtest.TCP(c.local(), to.at(port), dprtest.Options{Flags: dprtest.SYN, Seq: i << 26}))
+	}
+}
+
+// forge sends an IP packet with any source address from the evil host.
+func (w *world) forge(t *testing.T, packet []byte) {
+	t.Helper()
+	require.NoError(t, w.evil.Send(packet))
+}

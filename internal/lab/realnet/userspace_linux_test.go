@@ -1,0 +1,192 @@
+package realnet
+
+import (
+	"errors"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/songgao/water"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// Hosts in user space pass the tests that were written for BPF; see inUserspace.
+func TestUserspace(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		hosts, name string
+		test        func(*testing.T)
+	}{
+		{"abc", "dead host over IPv4", TestDeadHost},
+		{"abc", "no takeover over IPv6", TestDeadHostWithoutTakeover},
+		{"ab", "interface made again over IPv6", TestInterfaceMadeAgain},
+		{"abc", "prefix", TestPrefix},
+		{"ab", "refused address", TestPeerRefusesASecondAddress},
+		{"ab", "blocked log", func(t *testing.T) { testStuckRouter(t, "log") }},
+		{"ab", "nothing is left", TestNothingIsLeft},
+	} {
+		t.Run(inUserspace+tt.hosts+" "+tt.name, tt.test)
+	}
+}
+
+// Hosts in user space take over from one with BPF, and the other way round.
+func TestUserspaceTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	for _, hosts := range []string{"ac over IPv4", "b over IPv6"} {
+		t.Run(inUserspace+hosts, func(t *testing.T) {
+			t.Parallel()
+			TestTakeover(t)
+		})
+	}
+}
+
+// The datapaths work together, in every mode and for both families of clients.
+func TestMixedCluster(t *testing.T) {
+	t.Parallel()
+	type row struct {
+		userspace string // a is the entry host, and b serves
+		mode      dpr.ForwardingMode
+		v6        bool // of the node addresses
+	}
+	var rows []row
+	for _, hosts := range []string{"a", "b", "ab"} {
+		for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack} {
+			rows = append(rows, row{hosts, mode, len(rows)%2 == 1})
+		}
+	}
+	for _, tt := range rows {
+		t.Run(inUserspace+tt.userspace+" "+tt.mode.String(), func(t *testing.T) {
+			t.Parallel()
+			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.mode]})
+			if tt.mode == dpr.TunnelAndBack {
+				w.dropSpoofed(t)
+			}
+			a, b := w.hosts["a"], w.hosts["b"]
+			b.serveDatagramsAt(t, netip.AddrPortFrom(b.Addr4(), onHost.datagram))
+			b.serveDatagramsAt(t, netip.AddrPortFrom(b.Addr6(), onHost.datagram))
+			for _, h := range w.hosts {
+				h.serveAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port))
+				cfg, both := h.role("b").config(), []netip.Addr{h.Addr4(), h.Addr6()}
+				cfg.Services = []node.Service{
+					{Name: service, Port: port, Addrs: both, Policy: sendTo("b")},
+					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
+					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
+				}
+				cfg.AliasPrefixes = everywhere
+				h.open(t, cfg)
+				require.EqualValues(t, h.datapath(), h.node.Control().Status().Datapath)
+			}
+			a.serveDatagrams(t, closedPort) // so that only b refuses
+			away := w.addAt(t, remote, "away", 102)
+			a.awaitMode(t, "b", tt.mode)
+			for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
+				// The path to the second client is narrow, which the server learns from ICMP errors that go to a.
+				for client, size := range map[*lab.Host]int64{w.client: 4 * mebibyte, away: mebibyte} {
+					c := servedBy(t, client, netip.AddrPortFrom(addr, port), "b")
+					for deadline := time.Now().Add(limit); ; { // on a busy machine another mode may be chosen for a while
+						before := a.countReceived(t)
+						c.download(t, size)
+						if passed := a.countReceived(t)-before >= size; passed == (tt.mode == dpr.TunnelAndBack) {
+							break
+						}
+						require.True(t, time.Now().Before(deadline), "the replies take another path")
+						time.Sleep(period)
+					}
+					c.upload(t, size)
+					eventually(t, "long datagrams", func() bool { return echoes(t, client, netip.AddrPortFrom(addr, onHost.datagram), 4000) })
+				}
+				requireRefused(t, w.client, netip.AddrPortFrom(addr, closedPort))
+			}
+		})
+	}
+}
+
+// closedPort is a UDP service's, on which the serving host has no socket.
+const closedPort = 5002
+
+// requireRefused requires that a client gets ICMP's "port unreachable" for a datagram.
+func requireRefused(t *testing.T, client *lab.Host, to netip.AddrPort) {
+	t.Helper()
+	eventually(t, "the port is unreachable", func() bool {
+		c, err := client.DialContext(t.Context(), "udp", to.String())
+		if err != nil {
+			return false
+		}
+		defer c.Close()
+		_ = c.SetDeadline(time.Now().Add(limit / 100))
+		_, _ = c.Write([]byte("?"))
+		_, err = c.Read(make([]byte, 1))
+		return errors.Is(err, unix.ECONNREFUSED)
+	})
+}
+
+// countReceived returns how many bytes the host's interface has received.
+func (h *host) countReceived(t *testing.T) int64 {
+	t.Helper()
+	link, err := h.Netlink().LinkByName("eth0")
+	require.NoError(t, err)
+	return int64(link.Attrs().Statistics.RxBytes)
+}
+
+// A wrapper hides that its TUN puts a header before each packet. No client fails, and the next router redirects.
+func TestUnintelligibleTUNFailsOpen(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would inherit the TUN
+		return
+	}
+	logtest.Expect(t, "cannot have offloads", "the TUN yields no IP packets")
+	w := newWorld(t, false, "a", "b")
+	w.userspace = "ab"
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serve(t, port)
+	b.open(t, b.role("b").config())
+	device := callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
+	callOn(t, a, func() (dpr.Device, error) { return tun.Adopt(device, nil) }) // which turns the header on
+	cfg := a.role("b").config()
+	cfg.TUN = struct{ node.TUN }{device}
+	cfg.RequireRouter = false
+	a.node = a.join(t, cfg)
+	servedBy(t, w.client, a.at(port), "b")
+}
+
+// Both hosts work with the TUNs of package water. When an owner closes its TUN, Run says so, and the host serves
+// its own clients.
+func TestWatersTUN(t *testing.T) {
+	if !ownProcess(t) { // other tests' children would inherit the TUNs
+		return
+	}
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		w := newWorld(t, v6, "a", "b")
+		w.userspace = "ab"
+		a, b := w.hosts["a"], w.hosts["b"]
+		configure := func(h *host) node.Config {
+			h.serve(t, port)
+			cfg := h.role("b").config()
+			require.NoError(t, h.Do(func() (err error) {
+				cfg.TUN, err = water.New(water.Config{DeviceType: water.TUN})
+				return err
+			}))
+			return cfg
+		}
+		b.open(t, configure(b))
+		before, cfg := dump(t, a.Host), configure(a)
+		cfg.RequireRouter = true
+		a.node = a.join(t, cfg)
+
+		c := servedBy(t, w.client, a.at(port), "b")
+		c.upload(t, 2*mebibyte)
+		c.download(t, 2*mebibyte)
+		require.NoError(t, cfg.TUN.Close())
+		require.ErrorContains(t, a.node.Wait(t.Context()), "the TUN "+cfg.TUN.Name()+" was closed")
+		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
+		requireReset(t, c)
+		requireSame(t, before, dump(t, a.Host))
+	})
+}

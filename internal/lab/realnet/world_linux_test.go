@@ -1,0 +1,455 @@
+package realnet
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"os/exec"
+	"os/signal"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/summary"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// The tests here build clusters of network namespaces, with the kernel's own TCP
+// stacks. Nodes run in this process, or in a child where it is to be killed.
+
+func TestMain(m *testing.M) {
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, nil))) // in a child, this is the log of its host
+	if spec := os.Getenv(childVariable); spec != "" {
+		os.Exit(runChild(spec))
+	}
+	if spec := os.Getenv(embedderVariable); spec != "" {
+		os.Exit(runEmbedder(spec))
+	}
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
+	// The parallel tests mostly wait. A cluster with a simulated clock never waits, and would starve the hosts that run by
+	// the real clock. So the tests of such clusters are not parallel, although their subtests may be.
+	parallel := "6"
+	if runtime.NumCPU() == 1 {
+		parallel = "3" // hosts that starve take each other for dead
+	}
+	_ = flag.Set("test.parallel", parallel) // only a default
+	goleak.VerifyTestMain(m)
+}
+
+const (
+	service = "web"
+	port    = 80
+	// limit ends a test that hangs; no result depends on it.
+	limit = time.Minute
+	// poll is how often a condition is checked.
+	poll = 5 * time.Millisecond
+	// period is short, so that nodes join quickly, and a host is declared dead after 11 seconds.
+	period = 200 * time.Millisecond
+)
+
+const secret = "0123456789abcdef0123456789abcdef"
+
+// world is a cluster and its clients on one segment. The evil host is not a member, and has no key.
+type world struct {
+	lab          *lab.Lab
+	client, evil *lab.Host
+	routers      [2]*lab.Host // only in a routed world
+	hosts        map[string]*host
+	reports      []string
+	userspace    string // the one-letter names of the hosts whose datapath is in user space; the others have BPF
+}
+
+// inUserspace starts the name of a subtest in whose worlds some hosts have the datapath in user space.
+// Their names follow.
+const inUserspace = "userspace="
+
+// newEmptyWorld creates a world without hosts.
+func newEmptyWorld(t *testing.T) *world {
+	t.Helper()
+	return newWorldIn(t, lab.NewForTest(t))
+}
+
+// newWorldIn is newEmptyWorld in a given lab.
+func newWorldIn(t *testing.T, l *lab.Lab) *world {
+	logtest.Expect(t, logtest.Late, logtest.Hazards)
+	w := &world{lab: l, hosts: make(map[string]*host)}
+	_, rest, _ := strings.Cut(t.Name(), inUserspace)
+	w.userspace = rest[:len(rest)-len(strings.TrimLeft(rest, "abc"))]
+	return w
+}
+
+// host is a member of the cluster. What runs on it depends on open, start and serve.
+type host struct {
+	*lab.Host
+	w    *world
+	addr netip.Addr
+
+	node    *node.Node
+	stop    func()                                 // ends the node, returns when all is undone
+	summary func(require.TestingT) summary.Summary // queries the node, also in a child process
+	sendsTo string                                 // the host that its policy chooses
+	servers []*server
+}
+
+// families are the versions of IP, by name.
+var families = map[string]bool{"IPv4": false, "IPv6": true}
+
+// eachFamily runs a test over IPv4 and IPv6. A subtest whose name ends like "over IPv6" uses only that family.
+func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
+	if _, version, named := strings.Cut(t.Name(), "_over_"); named {
+		t.Run(version, func(t *testing.T) { test(t, families[version]) })
+		return
+	}
+	for _, name := range []string{"IPv4", "IPv6"} {
+		t.Run(name, func(t *testing.T) { test(t, families[name]) })
+	}
+}
+
+// newWorld creates hosts with the given names, on which nothing runs yet. All have addresses of both
+// families; v6 selects the family of host.addr.
+func newWorld(t *testing.T, v6 bool, names ...string) *world {
+	t.Helper()
+	w := newEmptyWorld(t)
+	w.addHosts(t, v6, names...)
+	return w
+}
+
+// addHosts adds the clients and the hosts of newWorld.
+func (w *world) addHosts(t *testing.T, v6 bool, names ...string) {
+	t.Helper()
+	add := func(name string, last byte) *lab.Host {
+		h, err := w.lab.AddHost(name, addrsOn(near, last)...)
+		require.NoError(t, err)
+		return h
+	}
+	w.client, w.evil = add("client", 101), add("evil", 102)
+	for i, name := range names {
+		w.addHost(add(name, byte(i+1)), v6)
+	}
+}
+
+// addHost makes a host a member of the cluster.
+func (w *world) addHost(h *lab.Host, v6 bool) {
+	addr := h.Addr4()
+	if v6 {
+		addr = h.Addr6()
+	}
+	w.hosts[h.Name()] = &host{Host: h, w: w, addr: addr}
+	w.reports = append(w.reports, addr.String())
+}
+
+// role is the configuration of a node, in a form that a child process can be given.
+type role struct {
+	ID     string
+	Addr   netip.Addr
+	Report []string
+	// SendTo is the host that gets all new connections; without it they stay.
+	SendTo   string
+	Pin      string // without it nothing is pinned
+	Datapath node.Datapath
+	// Faults gives the node the services of a faultWorld.
+	Faults bool
+}
+
+func (h *host) role(sendTo string) role {
+	return role{ID: h.Name(), Addr: h.addr, Report: h.w.reports, SendTo: sendTo, Datapath: h.datapath()}
+}
+
+// datapath is never Auto, since a fallback would hide faults.
+func (h *host) datapath() node.Datapath {
+	if strings.Contains(h.w.userspace, h.Name()) {
+		return node.Userspace
+	}
+	return node.BPF
+}
+
+func (r role) config() node.Config {
+	cfg := node.Config{
+		ID:       r.ID,
+		Datapath: r.Datapath,
+		Addr:     r.Addr,
+		Services: []node.Service{{Name: service, Port: port, Policy: r.policy()}},
+		Peers:    r.Report,
+		Keys:     []string{secret},
+		Period:   period,
+		Pin:      r.Pin,
+		NoPin:    r.Pin == "",
+		MaxFlows: 4096, // allocating a million takes longer than most tests
+	}
+	if r.Faults {
+		r.addFaultServices(&cfg)
+	}
+	return cfg
+}
+
+func (r role) policy() lb.Policy {
+	if r.SendTo == "" {
+		return policies.Stay{}
+	}
+	return sendTo(r.SendTo)
+}
+
+// loggerFor returns the logger of a configuration, or one whose warnings fail the test if the configuration has none.
+func (h *host) loggerFor(t *testing.T, cfg node.Config) *slog.Logger {
+	if cfg.Logger != nil {
+		return cfg.Logger
+	}
+	return logtest.NewChecked(t, h.Name()).Logger()
+}
+
+// open runs a node in this process.
+func (h *host) open(t *testing.T, cfg node.Config) {
+	t.Helper()
+	if len(h.servers) == 0 {
+		logtest.Expect(t, logtest.ServerDown)
+	}
+	cfg.RequireRouter = true
+	cfg.Logger = h.loggerFor(t, cfg)
+	require.NoError(t, h.Do(func() (err error) {
+		h.node, err = node.Start(cfg)
+		return err
+	}))
+	n := h.node
+	var to sendTo
+	if len(cfg.Services) > 0 {
+		to, _ = cfg.Services[0].Policy.(sendTo)
+	}
+	h.sendsTo, h.summary = string(to), func(require.TestingT) summary.Summary { return summary.Of(n, service) }
+	h.stop = func() { require.NoError(t, errors.Join(n.Close(), n.Wait(context.Background()))) }
+	t.Cleanup(h.stop)
+}
+
+// newCluster makes a world whose hosts all run, serve, and know each other. They are
+// named by the map; its values name the host to which each sends connections.
+func newCluster(t *testing.T, v6 bool, sendTo map[string]string) *world {
+	t.Helper()
+	names := make([]string, 0, len(sendTo))
+	for _, name := range []string{"a", "b", "c"} {
+		if _, ok := sendTo[name]; ok {
+			names = append(names, name)
+		}
+	}
+	w := newWorld(t, v6, names...)
+	for _, name := range names {
+		h := w.hosts[name]
+		h.serve(t, port)
+		cfg := h.role(sendTo[name]).config()
+		cfg.NoPathCheck = true // tests count packets, and probes would be among them
+		h.open(t, cfg)
+	}
+	w.await(t)
+	return w
+}
+
+// await returns when all nodes in this process see all hosts up and healthy.
+func (w *world) await(t *testing.T) {
+	t.Helper()
+	eventually(t, "all hosts are up", func() bool {
+		for _, h := range w.hosts {
+			if h.node != nil && !allUp(h.node, len(w.hosts)) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// allUp reports whether a node sees n hosts that are up and whose servers listen.
+func allUp(n *node.Node, hosts int) bool {
+	up := 0
+	for _, m := range n.Control().Status().Members {
+		healthy := true
+		for _, s := range m.Services {
+			healthy = healthy && s.Healthy
+		}
+		if m.State == reports.Up && healthy {
+			up++
+		}
+	}
+	return up == hosts
+}
+
+func eventually(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	require.Eventually(t, condition, limit, poll, what)
+}
+
+// polls yields until the loop is left, and fails the test if that takes too long. Unlike the condition of
+// eventually, the loop runs on the test's goroutine, so it may use require.
+func polls(t *testing.T, what string) func(func() bool) {
+	return func(yield func() bool) {
+		t.Helper()
+		tick := time.NewTicker(poll)
+		defer tick.Stop()
+		for deadline := time.Now().Add(limit); yield(); <-tick.C {
+			require.True(t, time.Now().Before(deadline), "never: %s", what)
+		}
+	}
+}
+
+func (h *host) at(port uint16) netip.AddrPort { return netip.AddrPortFrom(h.addr, port) }
+
+// childVariable holds the role of a child process, as JSON.
+const childVariable = "CAROM_NODE_CHILD"
+
+// ready is what a child prints when it sees all hosts up.
+const ready = "ready"
+
+// start runs a node in a process of its own and returns when it sees all hosts up.
+// stop ends it as an operator would.
+func (h *host) start(t *testing.T, r role) *os.Process {
+	t.Helper()
+	process, await := h.launch(t, r)
+	await()
+	return process
+}
+
+// launch is like start, but leaves the waiting to await.
+func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
+	t.Helper()
+	cmd, out := h.command(t, r)
+	h.sendsTo, h.summary = r.SendTo, func(t require.TestingT) (v summary.Summary) {
+		require.NoError(t, cmd.Process.Signal(unix.SIGUSR1))
+		output, err := out.ReadBytes('\n')
+		require.NoError(t, err)
+		require.NoError(t, json.Unmarshal(output, &v), "%s", output)
+		return v
+	}
+	ended := false
+	h.stop = func() {
+		if !ended {
+			ended = true
+			_ = cmd.Process.Signal(unix.SIGTERM)
+			_ = cmd.Process.Signal(unix.SIGCONT)
+			require.NoError(t, cmd.Wait())
+		}
+	}
+	t.Cleanup(func() {
+		if !ended {
+			_ = cmd.Process.Kill()
+			_ = cmd.Wait()
+		}
+	})
+	return cmd.Process, func() { require.Equal(t, ready, readLine(t, out)) }
+}
+
+// command starts a child.
+func (h *host) command(t *testing.T, r role) (*exec.Cmd, *bufio.Reader) {
+	t.Helper()
+	cmd := child(t, r)
+	cmd.Stderr = logtest.NewChecked(t, h.Name())
+	out, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, h.Start(cmd))
+	return cmd, bufio.NewReader(out)
+}
+
+func child(t *testing.T, r role) *exec.Cmd {
+	t.Helper()
+	spec, err := json.Marshal(r)
+	require.NoError(t, err)
+	cmd := exec.Command("/proc/self/exe")
+	cmd.Env = append(os.Environ(), childVariable+"="+string(spec))
+	return cmd
+}
+
+// unprivileged runs a child as an ordinary user with only the given capabilities, until it is ready or
+// has failed. It returns the child's output, including logs.
+func (h *host) unprivileged(t *testing.T, caps []uintptr) string {
+	t.Helper()
+	const nobody = 65534
+	cmd := child(t, h.role(""))
+	cmd.SysProcAttr = &syscall.SysProcAttr{
+		Credential:  &syscall.Credential{Uid: nobody, Gid: nobody},
+		AmbientCaps: caps,
+	}
+	out, in, err := os.Pipe()
+	require.NoError(t, err)
+	defer out.Close()
+	cmd.Stdout, cmd.Stderr = in, in
+	err = h.Start(cmd)
+	in.Close()
+	require.NoError(t, err)
+	var output strings.Builder
+	for lines := bufio.NewScanner(out); lines.Scan(); {
+		fmt.Fprintln(&output, lines.Text())
+		if lines.Text() == ready {
+			_ = cmd.Process.Signal(unix.SIGTERM)
+		}
+	}
+	_ = cmd.Wait() // a failure shows in the output
+	return output.String()
+}
+
+func readLine(t *testing.T, r *bufio.Reader) string {
+	t.Helper()
+	s, err := r.ReadString('\n')
+	require.NoError(t, err)
+	return s[:len(s)-1]
+}
+
+// runChild is the main function of a child: a node that prints when it is ready, and then its summary at each SIGUSR1.
+func runChild(spec string) int {
+	var r role
+	err := json.Unmarshal([]byte(spec), &r)
+	if err == nil {
+		err = r.run()
+	}
+	if err != nil {
+		fmt.Println(err)
+		return 1
+	}
+	return 0
+}
+
+func (r role) run() error {
+	ctx, stop := signal.NotifyContext(context.Background(), unix.SIGTERM)
+	defer stop()
+	cfg := r.config()
+	cfg.RequireRouter = true
+	n, err := node.Start(cfg)
+	if err != nil {
+		return err
+	}
+	done := make(chan error, 1)
+	go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
+	tick := time.NewTicker(poll)
+	defer tick.Stop()
+	for !allUp(n, len(r.Report)) {
+		select {
+		case err := <-done:
+			return errors.Join(errors.New("ended early"), err)
+		case <-tick.C:
+		}
+	}
+	viewRequests := make(chan os.Signal, 1)
+	signal.Notify(viewRequests, unix.SIGUSR1)
+	fmt.Println(ready)
+	for {
+		select {
+		case err := <-done:
+			return err
+		case <-viewRequests:
+			if err := json.NewEncoder(os.Stdout).Encode(summary.Of(n, service)); err != nil {
+				return err
+			}
+		}
+	}
+}
