@@ -90,7 +90,12 @@ var handshakeSituations = []situation{
 		play: reuseAbandonedPort,
 	},
 	{name: "late-syn-ack", warns: []string{logtest.Rescues}, hosts: 2, arrange: redirectAll, play: acceptLate},
-	{name: "late-syn-ack-third-host", warns: []string{logtest.Rescues}, arrange: redirectAll, play: acceptLate},
+	{
+		// Here the SYN-ACKs of two peers are late, and both may arrive. A NAT would then reset the client, as
+		// docs/FAULTS.md says, so there is none.
+		name: "late-syn-ack-third-host", warns: []string{logtest.Rescues}, noNAT: true,
+		arrange: redirectAll, play: acceptLate,
+	},
 	{
 		name: "server-restart", warns: []string{logtest.ServerDown, logtest.Rescues},
 		arrange: func(s *site) {
