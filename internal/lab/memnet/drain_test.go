@@ -11,7 +11,7 @@ import (
 
 // Each Drain flag stops only what it names. Host a redirects everything to b.
 func TestDrainFlags(t *testing.T) {
-	withPair(t, func(t *testing.T, p *pair) {
+	withPair(t, func(t *testing.T, p *ring) {
 		open := p.redirected(80)
 		p.await("a counts what b serves", func() bool { return p.a.node.Control().Status().Conns == status.Conns{Redirected: 1} })
 		p.await("b counts it, too", func() bool { return p.b.node.Control().Status().Conns == status.Conns{Served: 1} })

@@ -89,7 +89,7 @@ func (x *insider) sendReport(r reports.Report, to *testNode) {
 
 // A replayed report neither adds a member nor fakes a restart, because its host must confirm it.
 func TestRecordedReports(t *testing.T) {
-	withPair(t, func(t *testing.T, p *pair) {
+	withPair(t, func(t *testing.T, p *ring) {
 		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 		before := member(p.a.node, "b")
 		ahead := newReport("b", before.Node, before.Frontends...)
@@ -118,7 +118,7 @@ func TestRecordedReports(t *testing.T) {
 
 // An invalid report from one peer does not affect the other peers.
 func TestNonsenseCostsItsPeerAlone(t *testing.T) {
-	withPair(t, func(t *testing.T, p *pair) {
+	withPair(t, func(t *testing.T, p *ring) {
 		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 		at := netip.AddrPortFrom(x.addr, gue.Port)
 		reports := []reports.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
@@ -151,14 +151,14 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 		closeFirst(t, c.node)
 		c.echo(t, 80)
 		p.a.cfg.Peers = c.cfg.Peers
-		p.a.cfg.Services[0].Policy = sendTo("c")
+		p.a.cfg.Services[0].Policy = dprtest.SendTo("c")
 		p.reconfigure(p.a)
 		p.await("a redirects connections to a host that came later", func() bool { return isServedBy(p, p.a, "c") })
 	})
 }
 
 // isServedBy reports whether a connection that is dialled at a host is served by another.
-func isServedBy(p *pair, to *testNode, by string) bool {
+func isServedBy(p *ring, to *testNode, by string) bool {
 	conn, err := p.dial(p.t.Context(), netip.AddrPortFrom(to.addrs[0], 80))
 	if err != nil {
 		return false

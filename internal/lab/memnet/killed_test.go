@@ -1,13 +1,11 @@
 package memnet
 
 import (
-	"context"
 	"io"
 	"net/netip"
 	"slices"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -18,73 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// trio is three in-memory hosts and a client. a redirects everything to b, b to c, and c to a.
-type trio struct {
-	t       *testing.T
-	network *dprtest.Network
-	hosts   map[string]*testNode
-	dial    func(to *testNode) *connection
-}
-
-// withTrio runs a test in virtual time.
-func withTrio(t *testing.T, test func(*testing.T, *trio)) {
-	synctest.Test(t, func(t *testing.T) { test(t, newTrio(t)) })
-}
-
-func newTrio(t *testing.T) *trio {
-	ctx, cancel := context.WithCancel(context.Background())
-	p := &trio{t: t, network: dprtest.NewNetwork(1), hosts: make(map[string]*testNode)}
-	client := newBubbleStack(p.network, "client", netip.MustParseAddr("198.18.0.101"), nil)
-	parts := []func(context.Context) error{client.Run}
-	for i, name := range []string{"a", "b", "c"} {
-		h := newTestNode(t, p.network, name, byte(i+1), 3)
-		h.echo(t, 80)
-		p.hosts[name] = h
-		parts = append(parts, h.stack.Run)
-	}
-	var running sync.WaitGroup
-	for _, run := range parts {
-		running.Go(func() {
-			if err := run(ctx); err != nil {
-				t.Error(err)
-			}
-		})
-	}
-	t.Cleanup(func() { cancel(); running.Wait(); p.network.Close() })
-	for _, h := range p.hosts {
-		closeFirst(t, h.node)
-	}
-	p.dial = func(to *testNode) *connection {
-		conn, err := client.Dial(ctx, netip.AddrPort{}, netip.AddrPortFrom(to.addrs[0], 80))
-		require.NoError(t, err)
-		t.Cleanup(func() { conn.Close() })
-		name := make([]byte, 1)
-		_, err = io.ReadFull(conn, name)
-		require.NoError(t, err)
-		return &connection{conn, t, string(name)}
-	}
-	p.awaitJoined()
-	return p
-}
-
-func (p *trio) await(what string, condition func() bool) {
-	p.t.Helper()
-	require.Eventually(p.t, condition, time.Minute, testNodePeriod/10, what)
-}
-
-// awaitJoined waits until all know each other, and gives each host its policy.
-func (p *trio) awaitJoined() {
-	for _, h := range p.hosts {
-		p.await("all are up", func() bool { return h.knows("a") && h.knows("b") && h.knows("c") })
-	}
-	for from, to := range map[string]string{"a": "b", "b": "c", "c": "a"} {
-		h := p.hosts[from]
-		h.cfg.Services = slices.Clone(h.cfg.Services)
-		h.cfg.Services[0].Policy = sendTo(to)
-		require.NoError(p.t, h.node.Reconfigure(h.cfg))
-	}
-}
-
 // busyConn is a connection whose client keeps sending, and reads the echo.
 type busyConn struct {
 	*connection
@@ -93,8 +24,8 @@ type busyConn struct {
 }
 
 // dialBusy connects to a host, and sends traffic in both directions.
-func (p *trio) dialBusy(to, served string) *busyConn {
-	c := &busyConn{p.dial(p.hosts[to]), make(chan struct{}, 1), make(chan error, 1)}
+func (p *ring) dialBusy(to *testNode, served string) *busyConn {
+	c := &busyConn{p.connect(to.addrs[0], 80), make(chan struct{}, 1), make(chan error, 1)}
 	require.Equal(p.t, served, c.served)
 	var running sync.WaitGroup
 	running.Go(func() { c.failed <- c.run() })
@@ -103,9 +34,9 @@ func (p *trio) dialBusy(to, served string) *busyConn {
 }
 
 // dialReaders opens connections whose clients only read.
-func (p *trio) dialReaders(to, served string) (list []*busyConn) {
+func (p *ring) dialReaders(to *testNode, served string) (list []*busyConn) {
 	for range 2 {
-		c := &busyConn{connection: p.dial(p.hosts[to]), failed: make(chan error, 1)}
+		c := &busyConn{connection: p.connect(to.addrs[0], 80), failed: make(chan error, 1)}
 		require.Equal(p.t, served, c.served)
 		go func() { _, err := c.Read(make([]byte, 1)); c.failed <- err }()
 		list = append(list, c)
@@ -141,30 +72,30 @@ func (c *busyConn) run() error {
 // their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
 	skip.Long(t, "it keeps six connections busy until a host is declared dead")
-	withTrio(t, func(t *testing.T, p *trio) {
+	withTrio(t, func(t *testing.T, p *ring) {
 		var served, entered, others []*busyConn
 		for range 2 {
-			served = append(served, p.dialBusy("a", "b"))
-			entered = append(entered, p.dialBusy("b", "c"))
-			others = append(others, p.dialBusy("c", "a"))
+			served = append(served, p.dialBusy(p.a, "b"))
+			entered = append(entered, p.dialBusy(p.b, "c"))
+			others = append(others, p.dialBusy(p.c, "a"))
 		}
 		for _, c := range slices.Concat(served, entered, others) {
 			<-c.rounds
 		}
-		reading := p.dialReaders("a", "b")
-		dead := p.hosts["b"]
+		reading := p.dialReaders(p.a, "b")
+		dead := p.b
 		p.network.SetFilter(func(from, to *dprtest.Endpoint, _ []byte) bool {
 			return !owns(from, dead) && !owns(to, dead)
 		})
-		for _, name := range []string{"a", "c"} {
-			p.await("b is down", func() bool { return member(p.hosts[name].node, "b").State == reports.Down })
+		for _, h := range []*testNode{p.a, p.c} {
+			p.await("b is down", func() bool { return member(h.node, "b").State == reports.Down })
 		}
 		for _, c := range slices.Concat(served, entered, reading) {
 			require.ErrorContains(t, <-c.failed, "reset")
 		}
-		require.NotZero(t, p.hosts["a"].node.Control().Status().Engine.Resets)
-		p.await("c has counted them", func() bool { return p.hosts["c"].node.Control().Status().Aborted == uint64(len(entered)) })
-		require.Zero(t, p.hosts["a"].node.Control().Status().Aborted)
+		require.NotZero(t, p.a.node.Control().Status().Engine.Resets)
+		p.await("c has counted them", func() bool { return p.c.node.Control().Status().Aborted == uint64(len(entered)) })
+		require.Zero(t, p.a.node.Control().Status().Aborted)
 		for _, c := range others {
 			for range 3 {
 				select {
@@ -180,10 +111,10 @@ func TestKilledHost(t *testing.T) {
 // A host that hears nobody for a while blames the network. The connections that it serves for others
 // continue once it hears them again.
 func TestHostThatGetsNoReports(t *testing.T) {
-	withTrio(t, func(t *testing.T, p *trio) {
-		c := p.dialBusy("a", "b")
+	withTrio(t, func(t *testing.T, p *ring) {
+		c := p.dialBusy(p.a, "b")
 		<-c.rounds
-		isolated := p.hosts["b"]
+		isolated := p.b
 		p.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
 			return !owns(to, isolated) || !isReport(pkt)
 		})

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -119,7 +120,7 @@ func TestServicesThatShareAPort(t *testing.T) {
 				h.serveDatagramsAt(t, at)
 				for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
 					cfg.Services = append(cfg.Services, node.Service{
-						Name: name + proto.String(), Proto: proto, Port: port, Addrs: []netip.Addr{at.Addr()}, Policy: sendTo("b"),
+						Name: name + proto.String(), Proto: proto, Port: port, Addrs: []netip.Addr{at.Addr()}, Policy: dprtest.SendTo("b"),
 					})
 				}
 			}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -49,9 +50,9 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 		policy   lb.Policy // a's policy
 		lose     func(t *testing.T, w *world, closeServer map[string]func())
 	}{
-		"a peer's server is gone": {"b", "a", sendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
+		"a peer's server is gone": {"b", "a", dprtest.SendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
 		"own server is gone":      {"a", "b", policies.Random{}, func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["a"]() }},
-		"the path is blocked": {"b", "a", sendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
+		"the path is blocked": {"b", "a", dprtest.SendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
 			b := w.hosts["b"]
 			cfg := b.datagramConfig(policies.Stay{})
 			cfg.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(b.addr, b.addr.BitLen())}

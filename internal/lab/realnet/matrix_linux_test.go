@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -35,7 +36,7 @@ var (
 
 // services returns a host's services, which b serves.
 func (s site) services(h *host) []node.Service {
-	policy, both := sendTo("b"), []netip.Addr{h.Addr4(), h.Addr6()}
+	policy, both := dprtest.SendTo("b"), []netip.Addr{h.Addr4(), h.Addr6()}
 	return []node.Service{
 		{Name: s.name + " stream", Port: s.stream, Policy: policy},
 		{Name: s.name + " web", Port: s.web, Policy: policy, Addrs: both},

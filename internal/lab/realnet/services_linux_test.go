@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -108,8 +109,8 @@ func TestSeveralServices(t *testing.T) {
 			cfg := h.role("").config()
 			cfg.Services = []node.Service{
 				{Name: service, Port: port, Policy: policies.Stay{}},
-				{Name: "range", Port: 8000, MorePorts: []node.PortRange{{First: 8001, Last: 8003}, {First: 443}}, Policy: sendTo("b")},
-				{Name: "datagrams", Proto: dpr.UDP, Port: 5000, MorePorts: []node.PortRange{{First: 5001, Last: 5003}}, Policy: sendTo("b")},
+				{Name: "range", Port: 8000, MorePorts: []node.PortRange{{First: 8001, Last: 8003}, {First: 443}}, Policy: dprtest.SendTo("b")},
+				{Name: "datagrams", Proto: dpr.UDP, Port: 5000, MorePorts: []node.PortRange{{First: 5001, Last: 5003}}, Policy: dprtest.SendTo("b")},
 			}
 			h.open(t, cfg)
 		}

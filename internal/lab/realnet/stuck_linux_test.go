@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -30,7 +31,9 @@ func (p *blocker) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-func (p *blocker) Build(s *lb.Snapshot) lb.Picker { return blockingPicker{sendTo("b").Build(s), p} }
+func (p *blocker) Build(s *lb.Snapshot) lb.Picker {
+	return blockingPicker{dprtest.SendTo("b").Build(s), p}
+}
 
 type blockingPicker struct {
 	lb.Picker

@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -75,9 +76,9 @@ func TestMixedCluster(t *testing.T) {
 				h.serveAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), port))
 				cfg, both := h.role("b").config(), []netip.Addr{h.Addr4(), h.Addr6()}
 				cfg.Services = []node.Service{
-					{Name: service, Port: port, Addrs: both, Policy: sendTo("b")},
-					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
-					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
+					{Name: service, Port: port, Addrs: both, Policy: dprtest.SendTo("b")},
+					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: dprtest.SendTo("b"), Check: alwaysHealthy},
+					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: dprtest.SendTo("b"), Check: alwaysHealthy},
 				}
 				cfg.AliasPrefixes = everywhere
 				h.open(t, cfg)

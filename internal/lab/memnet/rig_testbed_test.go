@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // A testbed is a network of machines and clients. It runs in a testing/synctest bubble.
@@ -266,7 +267,7 @@ func (s *session) run(ctx context.Context) error {
 	}
 	for b := make([]byte, 1); ; {
 		if s.kind == 'e' {
-			pause(ctx, time.Second)
+			cadence.Sleep(ctx, time.Second)
 			if _, err := conn.Write(b); err != nil {
 				return err
 			}
@@ -275,13 +276,6 @@ func (s *session) run(ctx context.Context) error {
 			return err
 		}
 		s.recordProgress(nil, 0)
-	}
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
 	}
 }
 

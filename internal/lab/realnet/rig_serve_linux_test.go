@@ -19,7 +19,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -304,29 +303,4 @@ func (w *watched) Read(b []byte) (int, error) {
 	now := time.Now()
 	w.longest, w.last = max(w.longest, now.Sub(w.last)), now
 	return n, err
-}
-
-// A server bound to its host's own address still gets connections that were dialled at a peer.
-func TestBoundServers(t *testing.T) {
-	t.Parallel()
-	eachFamily(t, func(t *testing.T, v6 bool) {
-		t.Parallel()
-		w := newWorld(t, v6, "a", "b")
-		a := w.hosts["a"]
-		for _, h := range w.hosts {
-			h.serveAt(t, h.at(onHost.stream))
-			h.serveHTTP(t, netip.AddrPortFrom(netip.IPv6Unspecified(), onHost.web))
-			h.serveDatagramsAt(t, h.at(onHost.datagram))
-			cfg := h.role("").config()
-			cfg.Services = onHost.services(h)
-			h.open(t, cfg)
-		}
-		a.awaitMode(t, "b", dpr.L2)
-		c := servedBy(t, w.client, a.at(onHost.stream), "b")
-		c.upload(t, mebibyte)
-		c.download(t, mebibyte)
-		before := a.node.Control().Status().DatapathStats.Offloaded
-		eventually(t, "datagrams", func() bool { return echoes(t, w.client, a.at(onHost.datagram), 1000) })
-		require.Greater(t, a.node.Control().Status().DatapathStats.Offloaded, before, "b has replied")
-	})
 }

@@ -2,11 +2,9 @@ package realnet
 
 import (
 	"net"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/lb"
 )
 
 // startRequired starts a node that must have a router.
@@ -14,22 +12,6 @@ func startRequired(cfg node.Config) (*node.Node, error) {
 	cfg.RequireRouter = true
 	return node.Start(cfg)
 }
-
-// sendTo is a policy that sends every connection to the named host, as long as it is eligible.
-type sendTo string
-
-func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
-	for i := range s.Hosts {
-		if h := &s.Hosts[i]; h.ID == string(p) && h.Eligible() && !s.Hosts[i].IsLocal() {
-			return always(lb.Choice{Action: lb.Redirect, Host: i})
-		}
-	}
-	return always{}
-}
-
-type always lb.Choice
-
-func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice(a) }
 
 // member returns what a node knows of a host.
 func member(n interface{ Control() node.Control }, id string) reports.Member {

@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // A kernel does for a machine what the rules of package steer do on Linux, and outlives its routers as they do.
@@ -167,7 +168,7 @@ func (l *routerDatapath) Run(ctx context.Context) error {
 	var notifying sync.WaitGroup
 	defer notifying.Wait()
 	notifying.Go(func() { must(l.Flows.Run(ctx)) })
-	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
+	for ; ctx.Err() == nil; cadence.Sleep(ctx, 5*time.Second) {
 		l.kernel.host.awaitThaw()
 		_, err := l.AdoptConnections(func(netip.Addr) bool { return false })
 		must(err)

@@ -24,6 +24,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -203,7 +204,7 @@ func (r role) policy() lb.Policy {
 	if r.SendTo == "" {
 		return policies.Stay{}
 	}
-	return sendTo(r.SendTo)
+	return dprtest.SendTo(r.SendTo)
 }
 
 // loggerFor returns the logger of a configuration, or one whose warnings fail the test if the configuration has none.
@@ -227,9 +228,9 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 		return err
 	}))
 	n := h.node
-	var to sendTo
+	var to dprtest.SendTo
 	if len(cfg.Services) > 0 {
-		to, _ = cfg.Services[0].Policy.(sendTo)
+		to, _ = cfg.Services[0].Policy.(dprtest.SendTo)
 	}
 	h.sendsTo, h.summary = string(to), func(require.TestingT) summary.Summary { return summary.Of(n, service) }
 	h.stop = func() { require.NoError(t, errors.Join(n.Close(), n.Wait(context.Background()))) }

@@ -7,9 +7,10 @@ import (
 	"os"
 	"testing"
 
+	"go.uber.org/goleak"
+
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/platform"
-	"go.uber.org/goleak"
 )
 
 func TestMain(m *testing.M) {
