@@ -5,49 +5,48 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // A Router is one run of a host's router, for tests that decide themselves when it runs.
 type Router = router
 
-// Parts are what NewRouter takes.
-type Parts = routerParts
+// NewRouter returns a router on the parts, which has yet to run.
+func NewRouter(cfg Config, parts platform.Parts) (*Router, error) {
+	return newRouter(cfg, routerParts{Parts: parts})
+}
 
-var NewRouter = newRouter
+// useSystem replaces the datapath and the network by a double.
+func (p *routerParts) useSystem(s datapathtest.System) {
+	p.Datapath = s
+	p.Network = s
+}
 
 // Node returns a node that only passes calls on to the router.
-func (n *Router) Node() *Node {
-	node := &Node{router: n}
-	node.table.Use(n.table)
+func (r *Router) Node() *Node {
+	node := &Node{router: r, sockets: newSocketSet()}
+	node.table.Use(r.table)
 	return node
 }
 
-func systemOf(s datapathtest.System) system { return system{s, s} }
-
-// WithSystem returns the host with a double for its system.
-func (h Parts) WithSystem(s datapathtest.System) Parts {
-	h.system = systemOf(s)
-	return h
-}
-
 // Engine returns the node's engine.
-func (n *router) Engine() *dpr.Engine { return n.engine }
+func (r *router) Engine() *dpr.Engine { return r.engine }
 
 // Refresh returns when the engine acts on all that Status has shown.
-func (n *router) Refresh() {
-	if err := n.refresh(); err != nil {
+func (r *router) Refresh() {
+	if err := r.refresh(); err != nil {
 		panic(err)
 	}
 }
 
 // refresh does the part of a round that needs no loop.
-func (n *router) refresh() error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.step(nil)
-	n.wiring.routesValid = false
-	defer n.updatePickers(time.Now())
-	return n.wire(n.current.Load())
+func (r *router) refresh() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.step(nil)
+	r.wiring.routesValid = false
+	defer r.updatePickers(time.Now())
+	return r.wire(r.current.Load())
 }
 
 // PathRetire is the path that Remove calls at each peer.

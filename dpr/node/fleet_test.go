@@ -31,7 +31,9 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/gossip"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -163,7 +165,7 @@ func (h *fleetHost) openGossip(c reports.TransportConfig) (reports.Transport, er
 type holdingDatapath struct{ datapath.EngineOnly }
 
 func (h *fleetHost) startRouter() {
-	parts := node.Parts{Device: newQuietDevice(), Replies: newQuietDevice(), Tunnel: newQuietDevice(), Listener: h.listen(gue.Port), Dial: h.dialControl}
+	parts := platform.Parts{Device: newQuietDevice(), Replies: newQuietDevice(), Tunnel: newQuietDevice(), Listener: h.listen(gue.Port), Dial: h.dialControl}
 	parts.Datapath = new(holdingDatapath)
 	parts.Network = h
 	if !h.fleet.usesGossip {
@@ -257,7 +259,7 @@ func isCalledBy(function any) bool {
 
 func (h *fleetHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	if !h.reaches(to.Addr()) {
-		pause(ctx, dialFor)
+		cadence.Sleep(ctx, dialFor)
 		return nil, os.ErrDeadlineExceeded
 	}
 	l, isKnown := h.fleet.listeners.Load(to)

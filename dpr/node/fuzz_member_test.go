@@ -28,7 +28,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // FuzzMember lets a member with bugs and wrong settings send arbitrary reports, requests and responses.
@@ -242,7 +244,7 @@ func runScript(t *testing.T, script []byte) {
 	n, err := node.NewRouter(node.Config{
 		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []string{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []string{netip.AddrPortFrom(memberAddr, 6082).String()},
-	}, node.Parts{
+	}, platform.Parts{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if m.unreachable.Load() || to != memberControl {
@@ -251,7 +253,8 @@ func runScript(t *testing.T, script []byte) {
 			}
 			return peerListener.Dial(fuzzedAddr)
 		},
-	}.WithSystem(h))
+		Datapath: h, Network: h,
+	})
 	require.NoError(t, err)
 	keys, err := reports.NewKeyring(key)
 	require.NoError(t, err)
@@ -273,7 +276,7 @@ func runScript(t *testing.T, script []byte) {
 		switch m.pick(8) {
 		case 0:
 			m.unreachable.Store(true)
-			pause(ctx, time.Duration(m.pick(100))*period)
+			cadence.Sleep(ctx, time.Duration(m.pick(100))*period)
 			m.unreachable.Store(false)
 		case 1, 2:
 			if channel == nil {
@@ -288,7 +291,7 @@ func runScript(t *testing.T, script []byte) {
 			if msg, err := r.Append(nil, keys); err == nil {
 				h.reports <- msg
 			}
-			pause(ctx, time.Duration(m.pick(4))*period/2)
+			cadence.Sleep(ctx, time.Duration(m.pick(4))*period/2)
 		}
 	}
 	_, err = json.Marshal(n.Status())

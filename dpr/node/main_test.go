@@ -1,27 +1,20 @@
 package node_test
 
 import (
-	"context"
 	"log/slog"
 	"net/netip"
 	"os"
 	"testing"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"go.uber.org/goleak"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 func TestMain(m *testing.M) {
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 	goleak.VerifyTestMain(m)
-}
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
 }
 
 // dialFor is how long a client tries to connect.

@@ -49,7 +49,7 @@ type inspected struct {
 
 func (r inspected) Status() status.Status {
 	s := r.router.Status()
-	s.ResetsAtStop = r.node.hasListened() && !r.connectionsSurvive(false)
+	s.ResetsAtStop = r.node.sockets.hasListened() && !r.connectionsSurvive(false)
 	return s
 }
 
@@ -81,8 +81,8 @@ func (r inspected) IsDirect(service string, client netip.Addr) (isListed, isPeer
 }
 
 func (r inspected) DropsPackets(ctx context.Context, node netip.AddrPort) bool {
-	isOnLink := r.host.Network.OnLinkPrefix(node.Addr()).IsValid()
-	if !isOnLink || !r.host.Network.IsAddrInUse(ctx, node.Addr()) {
+	isOnLink := r.parts.Network.OnLinkPrefix(node.Addr()).IsValid()
+	if !isOnLink || !r.parts.Network.IsAddrInUse(ctx, node.Addr()) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Second)

@@ -144,16 +144,12 @@ func (n *Node) addSocket(socket io.Closer, name string) error {
 	if n.leaving.Err() != nil {
 		return errLeft
 	}
-	if !n.listened[name] {
+	if !slices.Contains(n.sockets.services(), name) {
 		// The service counts as closed for a moment. That discards a health check that has found no server yet.
 		n.updateServiceLocked(name)
 	}
-	n.sockets[socket] = name
-	n.listened[name] = true
+	n.sockets.add(socket, name)
 	n.updateServiceLocked(name)
-	if !isListener(socket) {
-		n.notePacketConn()
-	}
 	return nil
 }
 
@@ -161,7 +157,7 @@ func (n *Node) addSocket(socket io.Closer, name string) error {
 // polling, but would hide the *net.UDPConn, without which some servers reply from the wrong address.
 func (n *Node) pollPacketConns(ctx context.Context) {
 	select {
-	case <-n.hadPacketConn.Done():
+	case <-n.sockets.hadPacketConn.Done():
 	case <-ctx.Done():
 	}
 	for cadence.Sleep(ctx, pollInterval) {
@@ -170,31 +166,18 @@ func (n *Node) pollPacketConns(ctx context.Context) {
 }
 
 func (n *Node) removeClosedPacketConns() {
-	for _, socket := range n.openSockets(isClosedPacketConn) {
+	for _, socket := range n.sockets.matching(isClosedPacketConn) {
 		n.removeSocket(socket)
 	}
-}
-
-func isClosedPacketConn(socket io.Closer) bool {
-	switch c := socket.(type) {
-	case *net.UDPConn:
-		return isClosedSocket(c)
-	case interface{ IsClosed() bool }: // a socket of a platform.Machine
-		return c.IsClosed()
-	}
-	return false
 }
 
 // removeSocket forgets a socket that is closed, or is about to be.
 func (n *Node) removeSocket(socket io.Closer) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	service, open := n.sockets[socket]
-	if !open {
-		return
+	if service, wasOpen := n.sockets.remove(socket); wasOpen {
+		n.updateServiceLocked(service)
 	}
-	delete(n.sockets, socket)
-	n.updateServiceLocked(service)
 }
 
 // updateServiceLocked tells the router whether a service has a socket.
@@ -202,54 +185,20 @@ func (n *Node) updateServiceLocked(service string) {
 	if n.router == nil {
 		return
 	}
-	open := false
-	for _, name := range n.sockets {
-		open = open || name == service
-	}
-	n.router.setClosed(service, !open)
-}
-
-// openSockets returns the open sockets that match.
-func (n *Node) openSockets(match func(io.Closer) bool) (list []io.Closer) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for socket := range n.sockets {
-		if match(socket) {
-			list = append(list, socket)
-		}
-	}
-	return list
+	isClosed := len(n.sockets.of(service)) == 0
+	n.router.setClosed(service, isClosed)
 }
 
 func (n *Node) closeSockets(match func(io.Closer) bool) {
-	for _, socket := range n.openSockets(match) {
+	for _, socket := range n.sockets.matching(match) {
 		n.closeSocket(socket)
 	}
-	n.stopListening()
+	n.sockets.stopListening()
 }
 
 func (n *Node) closeSocket(socket io.Closer) {
 	n.removeSocket(socket)
 	socket.Close() // fails only if the program has closed it, too
-}
-
-// socketsOf returns the open sockets of a service.
-func (n *Node) socketsOf(service string) (list []io.Closer) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for socket, name := range n.sockets {
-		if name == service {
-			list = append(list, socket)
-		}
-	}
-	return list
-}
-
-func (n *Node) hasListeners() bool { return len(n.openSockets(isListener)) > 0 }
-
-func isListener(socket io.Closer) bool {
-	_, ok := socket.(*listener)
-	return ok
 }
 
 // A mergedListener accepts from several listeners. Its address is that of the first.

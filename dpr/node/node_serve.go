@@ -36,7 +36,7 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	defer ln.Close()
 	// The loop below may be waiting for a server that accepts no more, and would then miss that the node has closed ln.
 	// So that wait is ended, after a pause in which a working server can take its last connection.
-	unregister := context.AfterFunc(n.listening, func() {
+	unregister := context.AfterFunc(n.sockets.listening, func() {
 		cadence.Sleep(ctx, drainPollInterval)
 		end(nil)
 	})

@@ -84,6 +84,8 @@ func (n *Node) Shutdown(ctx context.Context) error {
 }
 
 const (
+	// drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.
+	drainPollInterval = 100 * time.Millisecond
 	// flowIdleLimit is how long a flow must be silent to count as idle. A UDP flow can end in no other way.
 	flowIdleLimit = 2 * time.Second
 	// lingerTime is how long a router that is about to end waits for connections that would survive it. Short
@@ -100,7 +102,7 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	}
 	r.drainMore(StopServing)
 	isUDPMoving := n.moveUDPFlows(r)
-	if n.hasListeners() {
+	if n.sockets.hasListeners() {
 		// A listener that closes resets the connections in its queue, so at that time none may be in flight to this
 		// host. The peers get as long to hear of the drain as a joining host gets to hear of them. The news and the
 		// last handshake also travel for two round trips.
@@ -141,7 +143,7 @@ func (n *Node) awaitUnneeded(ctx context.Context, r *router) bool {
 		// can get another port, and so come to need the router. That does no harm if connections survive.
 		mayTrapClients := false
 		if !survives {
-			foundNoEntry := r.host.Datapath.ForgetEnded()
+			foundNoEntry := r.parts.Datapath.ForgetEnded()
 			mayTrapClients = !foundNoEntry
 			r.endFlows(ctx, flowsync.EndRequest{}, n.servers.spareBusy)
 		}
@@ -212,7 +214,7 @@ func (n *Node) endQUIC(r *router) {
 		if !s.QUIC {
 			continue
 		}
-		for _, socket := range n.socketsOf(s.Name) {
+		for _, socket := range n.sockets.of(s.Name) {
 			n.closeSocket(socket)
 		}
 		// The server may have had a socket of its own, and may have closed it since the last check.
@@ -274,14 +276,7 @@ func (n *Node) isLeavingForGood() bool {
 	if n.wasShutDown.Load() {
 		return true
 	}
-	return n.hasListened() && n.leaving.Err() != nil
-}
-
-// hasListened reports whether the program has ever got a socket for a service from the node.
-func (n *Node) hasListened() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return len(n.listened) > 0
+	return n.sockets.hasListened() && n.leaving.Err() != nil
 }
 
 // wouldSurvive reports whether redirected connections would outlast the router if it ended now.

@@ -172,7 +172,7 @@ func (n *Node) run(r *router) error {
 	if err := work.Finish(panicTimeout); err != nil {
 		// The kernel has been serving new connections since the heartbeat stopped. The next router needs the devices.
 		var closing panics.Group
-		closing.Go(running, func() { _ = r.closeHost() })
+		closing.Go(running, func() { _ = r.closeParts() })
 		_ = closing.Finish(panicTimeout)
 		return err
 	}
@@ -218,7 +218,7 @@ func (n *Node) setRouter(r *router, why error) {
 	r.servers = &n.servers
 	r.mustReset = func() bool { return n.mustReset(r) }
 	r.Drain(n.drain)
-	for service := range n.listened {
+	for _, service := range n.sockets.services() {
 		n.updateServiceLocked(service)
 	}
 }

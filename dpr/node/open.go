@@ -6,15 +6,11 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/netip"
 	"slices"
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
@@ -53,16 +49,7 @@ func (m otherMachine) openRouter(cfg Config) (*router, error) {
 	if err != nil {
 		return nil, err
 	}
-	parts := routerParts{
-		Device:   opened.Device,
-		Replies:  opened.Replies,
-		Tunnel:   opened.Tunnel,
-		Reports:  opened.Reports,
-		Listener: opened.Listener,
-		Dial:     opened.Dial,
-		system:   system{Datapath: opened.Datapath, Network: opened.Network},
-		pinned:   opened.Pinned,
-	}
+	parts := routerParts{Parts: opened}
 	if cfg.BeforeAttach != nil {
 		if err := cfg.BeforeAttach(); err != nil {
 			parts.close()
@@ -74,17 +61,10 @@ func (m otherMachine) openRouter(cfg Config) (*router, error) {
 
 // routerParts are the devices and sockets of one run of a router, which closes them.
 type routerParts struct {
-	// These carry the router's packets, reports and calls. They mirror platform.Parts.
-	Device   dpr.Device
-	Replies  dpr.Writer
-	Tunnel   platform.Tunnel
-	Reports  reports.PacketConn
-	Listener net.Listener
-	Dial     func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
-	system
+	platform.Parts
 
-	// Only openRouter and tests set these.
-	pinned bool // connections that peers have redirected here survive this process
+	// The rest is set only for a router on Linux.
+
 	// reportPause, if not nil, says for how many nanoseconds Reports sleeps after emptying its queue.
 	reportPause *atomic.Int64
 	// catchUp is set with reportPause. It ends that sleep, and waits a limited time until the table has the reports.
@@ -96,33 +76,25 @@ type routerParts struct {
 	removeGuard  func() error                  // ends SuppressResets; nil without a kernel
 }
 
-// A system is what a node needs of an operating system. Without one, the engine does all the work.
-type system struct {
-	// Datapath forwards the packets.
-	Datapath datapath.Datapath
-	// Network knows addresses, routes and neighbours.
-	Network network.Stack
-}
-
 // canHold reports whether the datapath can hold packets. Without that, a takeover would reset the connections
 // that peers serve.
-func (h *routerParts) canHold() bool {
-	_, isBare := h.Datapath.(*datapath.EngineOnly)
+func (p *routerParts) canHold() bool {
+	_, isBare := p.Datapath.(*datapath.EngineOnly)
 	return !isBare
 }
 
 // validate returns an error that names what is missing.
-func (h *routerParts) validate(cfg *Config) error {
+func (p *routerParts) validate(cfg *Config) error {
 	for _, part := range []struct {
 		field   string
 		missing bool
 	}{
-		{"Device", h.Device == nil},
-		{"Replies", h.Replies == nil},
-		{"Tunnel", h.Tunnel == nil},
-		{"Reports", h.Reports == nil && cfg.Transport == nil},
-		{"Listener", h.Listener == nil},
-		{"Dial", h.Dial == nil},
+		{"Device", p.Device == nil},
+		{"Replies", p.Replies == nil},
+		{"Tunnel", p.Tunnel == nil},
+		{"Reports", p.Reports == nil && cfg.Transport == nil},
+		{"Listener", p.Listener == nil},
+		{"Dial", p.Dial == nil},
 	} {
 		if part.missing {
 			return fmt.Errorf("node: Parts.%s is nil: give one", part.field)
@@ -131,16 +103,16 @@ func (h *routerParts) validate(cfg *Config) error {
 	return nil
 }
 
-// close closes the parts that the host has, starting with the datapath. Some of the
+// close closes the parts that are open, starting with the datapath. Some of the
 // others may already be closed. The device comes last, since the next node may start as soon as it is gone.
-func (h *routerParts) close() (err error) {
-	if h.Datapath != nil {
-		err = h.Datapath.Close()
+func (p *routerParts) close() (err error) {
+	if p.Datapath != nil {
+		err = p.Datapath.Close()
 	}
-	for _, closePart := range slices.Backward(h.closers) {
+	for _, closePart := range slices.Backward(p.closers) {
 		err = errors.Join(err, closePart())
 	}
-	for _, part := range []io.Closer{h.Tunnel, h.Reports, h.Listener, h.Device, h.lock} {
+	for _, part := range []io.Closer{p.Tunnel, p.Reports, p.Listener, p.Device, p.lock} {
 		if part != nil {
 			part.Close()
 		}

@@ -34,8 +34,8 @@ func TestPortsFailToOpen(t *testing.T) {
 			}
 			l := openerAt("192.0.2.1")
 			require.ErrorIs(t, h.inject(in, func() error { return step(l) }), in.Err(), in.Site)
-			require.True(t, in.Err() != nil || l.host.Tunnel != nil || l.host.Listener != nil || l.host.Reports != nil)
-			require.NoError(t, l.host.close())
+			require.True(t, in.Err() != nil || l.parts.Tunnel != nil || l.parts.Listener != nil || l.parts.Reports != nil)
+			require.NoError(t, l.parts.close())
 		}
 	}
 }
@@ -45,14 +45,14 @@ func TestWhereReportsAreReceived(t *testing.T) {
 	l := new(opener)
 	l.cfg.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, nil })
 	require.NoError(t, l.openReports())
-	require.Nil(t, l.host.Reports, "the transport may need the port")
+	require.Nil(t, l.parts.Reports, "the transport may need the port")
 }
 
 func TestControlChannelSendsShortSegments(t *testing.T) {
 	l := &opener{cfg: Config{Addr: ips("127.0.0.1")[0]}}
 	require.NoError(t, l.openChannel())
-	defer l.host.close()
-	c, err := net.Dial("tcp", l.host.Listener.Addr().String())
+	defer l.parts.close()
+	c, err := net.Dial("tcp", l.parts.Listener.Addr().String())
 	require.NoError(t, err)
 	raw, err := c.(syscall.Conn).SyscallConn()
 	require.NoError(t, err)
@@ -70,8 +70,8 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
 		require.NoError(t, errors.Join(h.Do(l.openNetwork), h.Do(l.openBPF)))
 		require.NoError(t, h.Do(l.attach))
-		require.Equal(t, pin != "", l.host.pinned)
-		require.NoError(t, l.host.close())
+		require.Equal(t, pin != "", l.parts.Pinned)
+		require.NoError(t, l.parts.close())
 	}
 }
 
@@ -165,8 +165,8 @@ func TestAutoFallsBackOnlyWithoutBPF(t *testing.T) {
 			require.NoError(t, l.openNetwork(), name)
 			return l.openDatapath()
 		})
-		require.NoError(t, l.host.close(), name)
-		require.Equal(t, tt.runs, l.host.datapathKind, name)
+		require.NoError(t, l.parts.close(), name)
+		require.Equal(t, tt.runs, l.parts.datapathKind, name)
 		fellBack := tt.configured == Auto && tt.runs == Userspace
 		require.Equal(t, fellBack, strings.Contains(log.String(), "BPF datapath cannot be used"), name)
 		switch {
@@ -230,15 +230,15 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	require.NoError(t, err)
 	l, second := &opener{cfg: cfg}, &opener{cfg: cfg}
 	require.NoError(t, h.Do(func() error { return cmp.Or(l.prepare(cfg), l.attach()) }))
-	defer l.host.close()
-	require.False(t, l.host.pinned, "the folder is in no BPF file system")
+	defer l.parts.close()
+	require.False(t, l.parts.Pinned, "the folder is in no BPF file system")
 	for _, step := range []func() error{second.openTunnel, second.openChannel, second.openReports} {
 		require.ErrorIs(t, h.Do(step), syscall.EADDRINUSE)
 	}
-	c, err := l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort))
+	c, err := l.parts.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort))
 	require.NoError(t, err)
 	require.NoError(t, c.Close())
-	_, err = l.host.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
+	_, err = l.parts.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
 	require.ErrorIs(t, err, syscall.ECONNREFUSED)
 	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
 		listens, err := l.network.HasListener(proto, cfg.Addr, cfg.ReportPort)
@@ -247,9 +247,9 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	}
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.IsAddrInUse(t.Context(), far[0]))
-	require.NoError(t, l.host.close())
-	require.Error(t, l.host.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]flowstate.SocketState, 1)))
-	_, err = l.host.Datapath.ServedFlows(nil, nil)
+	require.NoError(t, l.parts.close())
+	require.Error(t, l.parts.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]flowstate.SocketState, 1)))
+	_, err = l.parts.Datapath.ServedFlows(nil, nil)
 	require.Error(t, err)
 	_, err = l.network.HasListener(dpr.TCP, cfg.Addr, 1)
 	require.Error(t, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -59,7 +60,7 @@ func (n nullDevice) Close() error {
 const shortPeriod = 50 * time.Millisecond
 
 // singleNodeParts returns the parts of a node without peers.
-func singleNodeParts() (node.Config, node.Parts) {
+func singleNodeParts() (node.Config, platform.Parts) {
 	n := nullDevice{make(chan struct{})}
 	return node.Config{
 			ID:       "a",
@@ -68,7 +69,7 @@ func singleNodeParts() (node.Config, node.Parts) {
 			Peers:    []string{"198.18.0.2:6082"},
 			Keys:     []string{"00112233445566778899aabbccddeeff"},
 			Period:   shortPeriod,
-		}, node.Parts{
+		}, platform.Parts{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
 		}
 }
@@ -106,21 +107,21 @@ func TestEngineCountsWithoutAKernel(t *testing.T) {
 // New rejects arguments that would make the running node panic.
 func TestNewRefuses(t *testing.T) {
 	tests := map[string]struct {
-		spoil func(*node.Config, *node.Parts)
+		spoil func(*node.Config, *platform.Parts)
 		want  string
 	}{
-		"no device":   {func(_ *node.Config, h *node.Parts) { h.Device = nil }, "Parts.Device is nil"},
-		"no replies":  {func(_ *node.Config, h *node.Parts) { h.Replies = nil }, "Parts.Replies is nil"},
-		"no tunnel":   {func(_ *node.Config, h *node.Parts) { h.Tunnel = nil }, "Parts.Tunnel is nil"},
-		"no reports":  {func(_ *node.Config, h *node.Parts) { h.Reports = nil }, "Parts.Reports is nil"},
-		"no listener": {func(_ *node.Config, h *node.Parts) { h.Listener = nil }, "Parts.Listener is nil"},
-		"no dial":     {func(_ *node.Config, h *node.Parts) { h.Dial = nil }, "Parts.Dial is nil"},
-		"no transport": {func(c *node.Config, _ *node.Parts) {
+		"no device":   {func(_ *node.Config, h *platform.Parts) { h.Device = nil }, "Parts.Device is nil"},
+		"no replies":  {func(_ *node.Config, h *platform.Parts) { h.Replies = nil }, "Parts.Replies is nil"},
+		"no tunnel":   {func(_ *node.Config, h *platform.Parts) { h.Tunnel = nil }, "Parts.Tunnel is nil"},
+		"no reports":  {func(_ *node.Config, h *platform.Parts) { h.Reports = nil }, "Parts.Reports is nil"},
+		"no listener": {func(_ *node.Config, h *platform.Parts) { h.Listener = nil }, "Parts.Listener is nil"},
+		"no dial":     {func(_ *node.Config, h *platform.Parts) { h.Dial = nil }, "Parts.Dial is nil"},
+		"no transport": {func(c *node.Config, _ *platform.Parts) {
 			c.Peers = nil
 			c.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, nil })
 		}, "it returned nil"},
-		"too many flows": {func(c *node.Config, _ *node.Parts) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
-		"policy":         {func(c *node.Config, _ *node.Parts) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
+		"too many flows": {func(c *node.Config, _ *platform.Parts) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
+		"policy":         {func(c *node.Config, _ *platform.Parts) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -159,7 +160,9 @@ func (u *callCounter) Apply(datapath.State) error { u.changed++; return nil }
 func TestEndedRouterChangesNothing(t *testing.T) {
 	cfg, host := singleNodeParts()
 	kernel := new(callCounter)
-	n, err := node.NewRouter(cfg, host.WithSystem(kernel))
+	host.Datapath = kernel
+	host.Network = kernel
+	n, err := node.NewRouter(cfg, host)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()

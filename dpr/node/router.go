@@ -47,7 +47,7 @@ type router struct {
 
 	// mu guards the rest. The loop holds it during a round, and so does whoever changes something between rounds.
 	mu              sync.Mutex
-	machine         *cluster.Machine
+	membership      *cluster.Machine
 	pendingRequests []cluster.Request // what the machine has asked for, and the loop has not started yet
 	wiring          wiring
 	tableFull       bool // the NAT table is full
@@ -63,8 +63,8 @@ type router struct {
 type components struct {
 	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
 	incarnation uint64 // the start time, which orders this host's restarts
-	host        routerParts
-	closeHost   func() error // closes host once
+	parts       routerParts
+	closeParts  func() error // closes the parts once
 	engine      *dpr.Engine
 	table       *reports.Table
 	transport   reports.Transport
@@ -101,67 +101,68 @@ type view struct {
 }
 
 // locked calls f under mu. Even a panic in f releases the lock, for which the program's calls may be waiting.
-func (n *router) locked(f func()) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+func (r *router) locked(f func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	f()
 }
 
 // publish replaces the view with an edited copy, and tells the parts that work by themselves. The caller holds mu.
-func (n *router) publish(edit func(*view)) {
-	next := *n.view.Load()
+func (r *router) publish(edit func(*view)) {
+	next := *r.view.Load()
 	edit(&next)
-	n.view.Store(&next)
-	n.prober.Observe(next.cluster.Peers, next.inUse)
-	n.templates.Observe(persist.State{
+	r.view.Store(&next)
+	r.prober.Observe(next.cluster.Peers, next.inUse)
+	r.templates.Observe(persist.State{
 		Own:         next.own,
 		Cluster:     next.cluster,
 		Joining:     next.joining,
 		Persistence: next.persistence,
-		RoundTrip:   n.longestRoundTrip(),
+		RoundTrip:   r.longestRoundTrip(),
 	})
 }
 
 // newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
 // closes the parts. If newRouter fails, it closes them itself.
-func newRouter(cfg Config, host routerParts) (*router, error) {
-	n, err := assembleRouter(cfg, host)
+func newRouter(cfg Config, parts routerParts) (*router, error) {
+	r, err := assembleRouter(cfg, parts)
 	if err != nil {
-		return nil, errors.Join(err, host.close())
+		return nil, errors.Join(err, parts.close())
 	}
-	return n, nil
+	return r, nil
 }
 
-// assembleRouter does the work of newRouter, but leaves the host's parts open if it fails.
-func assembleRouter(cfg Config, host routerParts) (*router, error) {
+// assembleRouter does the work of newRouter, but leaves the parts open if it fails.
+func assembleRouter(cfg Config, parts routerParts) (*router, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
-	if err := host.validate(&cfg); err != nil {
+	if err := parts.validate(&cfg); err != nil {
 		return nil, err
 	}
 	first := &setup{Config: cfg}
-	if host.Datapath == nil {
-		host.system = system{Datapath: new(datapath.EngineOnly), Network: network.NopStack{}}
+	if parts.Datapath == nil {
+		parts.Datapath = new(datapath.EngineOnly)
+		parts.Network = network.NopStack{}
 	}
 	c := &components{
 		cfg:         cfg,
-		host:        host,
+		parts:       parts,
 		incarnation: uint64(time.Now().UnixNano()),
-		standby:     takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
+		standby:     takeover.New(parts.Network, cfg.MoveAddr, cfg.Logger),
 		inbox:       newInbox(),
 	}
-	n := &router{
+	r := &router{
 		components: c,
 		wiring:     wiring{components: c},
 		servers:    new(serverSet),
 		mustReset:  func() bool { return false },
 	}
-	n.machine = n.newMachine()
-	n.current.Store(first)
-	n.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
-	n.engine, err = host.Datapath.NewEngine(dpr.Config{
+	r.membership = r.newMembership()
+	r.current.Store(first)
+	r.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
+	r.engine, err = parts.Datapath.NewEngine(dpr.Config{
 		Services: first.endpoints(),
 		Seed:     cfg.hashSeed(),
 		MaxFlows: cfg.MaxFlows,
@@ -170,102 +171,102 @@ func assembleRouter(cfg Config, host routerParts) (*router, error) {
 	if err != nil {
 		return nil, err
 	}
-	probesInUserspace := host.datapathKind == Userspace && !cfg.NoPathCheck
-	n.prober = probe.New(probe.Config{
-		Offloads:  host.datapathKind == BPF || probesInUserspace,
+	probesInUserspace := parts.datapathKind == Userspace && !cfg.NoPathCheck
+	r.prober = probe.New(probe.Config{
+		Offloads:  parts.datapathKind == BPF || probesInUserspace,
 		NoProbes:  cfg.NoPathCheck,
 		Mode:      cfg.ForwardingMode,
-		Send:      host.Datapath.SendProbe,
+		Send:      parts.Datapath.SendProbe,
 		Log:       cfg.Logger,
-		Completed: n.engine.Control().CompletedHandshakes,
+		Completed: r.engine.Control().CompletedHandshakes,
 	})
-	n.closeHost = sync.OnceValue(n.host.close)
-	if err := n.initParts(first); err != nil {
-		return nil, errors.Join(err, n.engine.Close())
+	r.closeParts = sync.OnceValue(r.parts.close)
+	if err := r.initParts(first); err != nil {
+		return nil, errors.Join(err, r.engine.Close())
 	}
-	return n, nil
+	return r, nil
 }
 
 // initParts creates the parts around the engine, and gives them their first state.
-func (n *router) initParts(first *setup) (err error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.table = reports.NewTable(reports.TableConfig{
-		Period:       n.cfg.Period,
-		Live:         n.engine.Live,
-		UpdateCounts: n.engine.Control().RefreshCounts,
+func (r *router) initParts(first *setup) (err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.table = reports.NewTable(reports.TableConfig{
+		Period:       r.cfg.Period,
+		Live:         r.engine.Live,
+		UpdateCounts: r.engine.Control().RefreshCounts,
 		MaxHosts:     maxPeers,
-		Verify:       n.inbox.postUnverified,
+		Verify:       r.inbox.postUnverified,
 	})
-	log := n.cfg.Logger
-	n.usage = usage{engine: n.engine, table: n.table}
-	n.monitor = checks.NewMonitor(n.host.Network, log)
-	n.judge = checks.NewJudge(n.cfg.ID, n.engine, n.cfg.ForwardingMode, log)
+	log := r.cfg.Logger
+	r.usage = usage{engine: r.engine, table: r.table}
+	r.monitor = checks.NewMonitor(r.parts.Network, log)
+	r.judge = checks.NewJudge(r.cfg.ID, r.engine, r.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
-	n.channel, err = rpc.New(rpc.Config{
-		ID:       n.cfg.ID,
-		Keys:     n.cfg.keyring,
-		Listener: n.host.Listener,
-		Dial:     n.dialPeer,
-		Known:    n.isKnownPeer,
+	r.channel, err = rpc.New(rpc.Config{
+		ID:       r.cfg.ID,
+		Keys:     r.cfg.keyring,
+		Listener: r.parts.Listener,
+		Dial:     r.dialPeer,
+		Known:    r.isKnownPeer,
 		Handler:  mux,
 		Log:      log,
 	})
 	if err != nil {
 		return err
 	}
-	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
-	confirmTimeout := max(joinPeriods*n.cfg.Period, probe.MaxRoundTrip*4/3) // a distant host must be able to accept the call
-	n.caller = &peerCaller{table: n.table, call: n.channel.Call, timeout: confirmTimeout, log: log}
-	n.templates = persist.New(n.engine, n.flows.Connections, n.channel.Call, n.cfg.TemplateFile, log)
-	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
+	r.flows = flowsync.New(r.engine, r.parts.Datapath, r.parts.Replies, r.channel.Call, log)
+	confirmTimeout := max(joinPeriods*r.cfg.Period, probe.MaxRoundTrip*4/3) // a distant host must be able to accept the call
+	r.caller = &peerCaller{table: r.table, call: r.channel.Call, timeout: confirmTimeout, log: log}
+	r.templates = persist.New(r.engine, r.flows.Connections, r.channel.Call, r.cfg.TemplateFile, log)
+	if err := r.parts.Tunnel.SetKeys(r.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
-	n.notifier = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath)
-	if err := n.applyFirstState(first); err != nil {
+	own := reports.NoticesConfig{ID: r.cfg.ID, Incarnation: r.incarnation, Keys: r.cfg.keyring}
+	r.notifier = notices.New(own, r.engine, r.parts.Tunnel, r.parts.Datapath)
+	if err := r.applyFirstState(first); err != nil {
 		return err
 	}
-	n.transport, err = n.cfg.openTransport(n.table, reportSocket{n.host.Reports, n})
+	r.transport, err = r.cfg.openTransport(r.table, reportSocket{r.parts.Reports, r})
 	if err != nil {
 		return err
 	}
-	n.handleCalls(mux)
+	r.handleCalls(mux)
 	return nil
 }
 
 // applyFirstState sets up the parts before the first round. The caller holds mu.
-func (n *router) applyFirstState(first *setup) error {
-	n.monitor.SetServices(first.forChecks())
-	n.checkAddrs(first)
-	n.checkTakeovers()
+func (r *router) applyFirstState(first *setup) error {
+	r.monitor.SetServices(first.forChecks())
+	r.checkAddrs(first)
+	r.checkTakeovers()
 
 	// The datapath ends whatever its first state leaves out. So the machine must first learn of the peers and the
 	// takeovers that the previous router has left.
-	inherited := decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), n.cfg.Logger)
-	n.step([]cluster.Event{inherited})
+	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
+	r.step([]cluster.Event{inherited})
 
 	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
-	n.wiring.applied.Services = first.endpoints()
-	n.wiring.failed = true
-	if err := n.wire(first); err != nil {
+	r.wiring.applied.Services = first.endpoints()
+	r.wiring.failed = true
+	if err := r.wire(first); err != nil {
 		return err
 	}
-	if err := n.attachCounters(first); err != nil {
+	if err := r.attachCounters(first); err != nil {
 		return err
 	}
-	return n.publishSelf(first)
+	return r.publishSelf(first)
 }
 
 // attachCounters gives the engine the datapath's connection counters of each service. Where there are none, the
 // engine counts.
-func (n *router) attachCounters(s *setup) error {
+func (r *router) attachCounters(s *setup) error {
 	for _, service := range s.Services {
-		sockets := n.host.Datapath.Sockets(service.Name)
+		sockets := r.parts.Datapath.Sockets(service.Name)
 		if sockets.Live == nil {
 			continue
 		}
-		if err := n.engine.Control().SetSocketCounts(service.Name, sockets); err != nil {
+		if err := r.engine.Control().SetSocketCounts(service.Name, sockets); err != nil {
 			return err
 		}
 	}
@@ -273,19 +274,19 @@ func (n *router) attachCounters(s *setup) error {
 }
 
 // wire makes the engine, the datapath and the tunnel match a setup and the view. The caller holds mu.
-func (n *router) wire(s *setup) error {
-	v := n.view.Load()
-	err := n.wiring.apply(s, v)
+func (r *router) wire(s *setup) error {
+	v := r.view.Load()
+	err := r.wiring.apply(s, v)
 	// New routes are published only now, so that nobody sees them before the datapath has got them.
-	if !maps.Equal(n.wiring.routes, v.routes) {
-		n.publish(func(v *view) { v.routes = n.wiring.routes })
+	if !maps.Equal(r.wiring.routes, v.routes) {
+		r.publish(func(v *view) { v.routes = r.wiring.routes })
 	}
 	return err
 }
 
 // Run runs the router until a part fails or ctx is done; the latter is not an error. It returns when all
 // goroutines have ended and all changes to the host are undone, except as Config.Pin says. Call it once.
-func (n *router) Run(ctx context.Context) error {
+func (r *router) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	fail := func(err error) {
@@ -299,32 +300,32 @@ func (n *router) Run(ctx context.Context) error {
 	var packetLoop, channel panics.Group
 	var packetLoopErr error
 	packetLoop.Go(ctx, func() {
-		packetLoopErr = n.runRouter(context.WithoutCancel(ctx))
+		packetLoopErr = r.runPacketLoop(context.WithoutCancel(ctx))
 		fail(packetLoopErr)
 	})
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
-	channel.Go(ctx, func() { fail(n.channel.Run(serving)) })
+	channel.Go(ctx, func() { fail(r.channel.Run(serving)) })
 
 	// The transport has a group of its own: gossip is slow to leave, and the resets of takeLeave must not wait for it.
 	var transport, workers panics.Group
-	transport.Go(ctx, func() { fail(n.transport.Run(working)) })
-	for _, run := range n.listWorkers() {
+	transport.Go(ctx, func() { fail(r.transport.Run(working)) })
+	for _, run := range r.listWorkers() {
 		workers.Go(ctx, func() { fail(run(working)) })
 	}
 
 	<-working.Done()
 	workers.Wait()
-	n.takeLeave(context.WithoutCancel(ctx))
+	r.takeLeave(context.WithoutCancel(ctx))
 	transport.Wait()
 	stopServing()
 	channel.Wait()
-	n.locked(func() { n.ended = true }) // Reconfigure must not use the parts from now on.
-	err := n.closeHost()                // Closing the devices ends the packet loop.
+	r.locked(func() { r.ended = true }) // Reconfigure must not use the parts from now on.
+	err := r.closeParts()               // Closing the devices ends the packet loop.
 	packetLoop.Wait()
 
 	// An abandoned packet loop may still be using the engine.
 	if !errors.Is(packetLoopErr, panics.ErrAbandoned) {
-		err = errors.Join(err, n.engine.Close())
+		err = errors.Join(err, r.engine.Close())
 	}
 	cause := context.Cause(working)
 	hasPartFailed := cause != context.Cause(ctx)
@@ -335,17 +336,17 @@ func (n *router) Run(ctx context.Context) error {
 }
 
 // listWorkers returns the functions that each run in a goroutine until the router begins to end.
-func (n *router) listWorkers() []func(context.Context) error {
+func (r *router) listWorkers() []func(context.Context) error {
 	workers := []func(context.Context) error{
-		n.followPeerNames,
-		n.sampleResources,
-		n.runLoop,
-		n.templates.Run,
-		n.monitor.Run,
-		n.followHealth,
-		n.prober.Run,
-		n.notifier.Run,
-		n.host.Datapath.Run,
+		r.followPeerNames,
+		r.sampleResources,
+		r.runLoop,
+		r.templates.Run,
+		r.monitor.Run,
+		r.followHealth,
+		r.prober.Run,
+		r.notifier.Run,
+		r.parts.Datapath.Run,
 	}
-	return append(workers, n.host.workers...)
+	return append(workers, r.parts.workers...)
 }

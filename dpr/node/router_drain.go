@@ -11,18 +11,29 @@ import (
 )
 
 // Drain implements [Node.Drain].
-func (n *router) Drain(what Drain) { n.changeDrain(func(Drain) Drain { return what }) }
+func (r *router) Drain(what Drain) { r.changeDrain(func(Drain) Drain { return what }) }
 
 // drainMore adds to what this host has stopped doing.
-func (n *router) drainMore(what Drain) { n.changeDrain(func(was Drain) Drain { return was | what }) }
+func (r *router) drainMore(what Drain) { r.changeDrain(func(was Drain) Drain { return was | what }) }
 
-func (n *router) changeDrain(change func(Drain) Drain) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.publishState(func(v *view) { v.drain = change(v.drain) })
-	hasPickers := n.refreshed.Load() != nil // If not, the loop is about to build the first ones.
-	if !n.ended && hasPickers {
-		n.updatePickers(time.Now())
+func (r *router) changeDrain(change func(Drain) Drain) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.publishState(func(v *view) { v.drain = change(v.drain) })
+	hasPickers := r.refreshed.Load() != nil // If not, the loop is about to build the first ones.
+	if !r.ended && hasPickers {
+		r.updatePickers(time.Now())
+	}
+}
+
+// setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
+// own clients it takes effect before it returns.
+func (r *router) setClosed(service string, closed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.ended && r.monitor.SetClosed(service, closed) {
+		r.publishHealth()
+		r.updatePickers(time.Now())
 	}
 }
 
@@ -61,19 +72,5 @@ func (l *loop) moveUnreplied(now time.Time) {
 			defer cancel()
 			l.flows.MoveUnreplied(ctx, v.own, from, request)
 		})
-	}
-}
-
-// drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.
-const drainPollInterval = 100 * time.Millisecond
-
-// setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
-// own clients it takes effect before it returns.
-func (n *router) setClosed(service string, closed bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if !n.ended && n.monitor.SetClosed(service, closed) {
-		n.publishHealth()
-		n.updatePickers(time.Now())
 	}
 }

@@ -55,17 +55,17 @@ const (
 // gracePeriod is gracePeriods as a time. However short the period is, it leaves room for several syncs.
 func (c *Config) gracePeriod() time.Duration { return max(gracePeriods*c.Period, 5*syncTimeout) }
 
-// newMachine returns the machine that decides about this node's peers.
-func (n *router) newMachine() *cluster.Machine {
+// newMembership returns the machine that decides about this node's peers.
+func (r *router) newMembership() *cluster.Machine {
 	return cluster.New(cluster.Config{
-		ID:            n.cfg.ID,
-		Node:          netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort),
+		ID:            r.cfg.ID,
+		Node:          netip.AddrPortFrom(r.cfg.Addr, r.cfg.TunnelPort),
 		MaxPeers:      maxPeers,
-		Period:        n.cfg.Period,
-		DeadAfter:     reports.DeadPeriods * n.cfg.Period,
-		GracePeriod:   n.cfg.gracePeriod(),
-		TakeoverLimit: n.cfg.TakeoverLimit,
-		SameLink:      n.standby.SharesLink,
+		Period:        r.cfg.Period,
+		DeadAfter:     reports.DeadPeriods * r.cfg.Period,
+		GracePeriod:   r.cfg.gracePeriod(),
+		TakeoverLimit: r.cfg.TakeoverLimit,
+		SameLink:      r.standby.SharesLink,
 	})
 }
 
@@ -98,27 +98,27 @@ type loop struct {
 
 // runLoop runs the loop until ctx is done. Then it waits for the work in the background, and gives up the addresses
 // that this host has taken over.
-func (n *router) runLoop(ctx context.Context) (err error) {
+func (r *router) runLoop(ctx context.Context) (err error) {
 	l := &loop{
-		router:  n,
+		router:  r,
 		ctx:     ctx,
-		log:     peerLog{logger: n.cfg.Logger, period: n.cfg.Period},
-		joinAt:  time.Now().Add(joinPeriods * n.cfg.Period),
+		log:     peerLog{logger: r.cfg.Logger, period: r.cfg.Period},
+		joinAt:  time.Now().Add(joinPeriods * r.cfg.Period),
 		applied: new(cluster.Output),
 		logged:  new(cluster.Output),
-		probed:  n.prober.Results(),
+		probed:  r.prober.Results(),
 	}
 	defer func() {
-		if err = n.standby.Release(); err != nil {
+		if err = r.standby.Release(); err != nil {
 			err = fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 		}
 	}()
-	defer n.templates.AwaitFetches()
+	defer r.templates.AwaitFetches()
 	defer l.calls.Wait()
 
-	majorChanges, cancelMajor := n.table.SubscribeMajor()
+	majorChanges, cancelMajor := r.table.SubscribeMajor()
 	defer cancelMajor()
-	allChanges, cancelAll := n.table.Subscribe()
+	allChanges, cancelAll := r.table.Subscribe()
 	defer cancelAll()
 	wake := wakeups{
 		majorChanges:    majorChanges,
@@ -245,7 +245,7 @@ func (l *loop) observe(now time.Time) {
 	}
 
 	// Each round looks at how connections have ended, since a failing server attracts all clients until it is noticed.
-	statsByService := l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now)
+	statsByService := l.judge.AddSamples(l.view.Load().own, l.parts.Datapath.Samples(), now)
 	for service, stats := range statsByService {
 		l.table.SetConnStats(service, stats)
 	}
@@ -324,11 +324,11 @@ const readsPerPeriod = 10
 // readReports brings the queued reports into the table, so that a round takes no peer for late whose report has
 // arrived. It also decides for how long the next ones may queue up.
 func (l *loop) readReports() {
-	if l.host.reportPause == nil {
+	if l.parts.reportPause == nil {
 		return
 	}
-	l.host.reportPause.Store(int64(l.chooseReportPause()))
-	l.host.catchUp(l.checkInterval() / readsPerPeriod)
+	l.parts.reportPause.Store(int64(l.chooseReportPause()))
+	l.parts.catchUp(l.checkInterval() / readsPerPeriod)
 }
 
 // chooseReportPause returns for how long reports may queue up, so that they do not wake this process one by one.
@@ -371,49 +371,49 @@ func (l *loop) rebuildPickers() {
 
 // step steps the machine, and publishes its output. The requests of the output wait in pendingRequests until
 // startRequests takes them. The caller holds mu.
-func (n *router) step(events []cluster.Event) *cluster.Output {
+func (r *router) step(events []cluster.Event) *cluster.Output {
 	// A verified report enters the table first, so that the machine learns of the event and of the member in one step.
 	for _, e := range events {
 		if e.Kind == cluster.Verify && e.OK {
-			_ = n.table.ReceiveVerified(n.machine.LatestReport(&e)) // Any error recurs with the next report.
+			_ = r.table.ReceiveVerified(r.membership.LatestReport(&e)) // Any error recurs with the next report.
 		}
 	}
 	now := time.Now()
-	current := n.view.Load()
-	members := n.table.Members(now)
-	out := n.machine.Step(cluster.Input{
+	current := r.view.Load()
+	members := r.table.Members(now)
+	out := r.membership.Step(cluster.Input{
 		Now:        now,
 		Members:    members,
 		Events:     events,
-		Lossy:      n.prober.Results().ListLossy(),
+		Lossy:      r.prober.Results().ListLossy(),
 		Joining:    current.joining,
-		Frontends:  n.current.Load().frontendAddrs(),
+		Frontends:  r.current.Load().frontendAddrs(),
 		LostAddrs:  current.own.Lost,
-		Yielded:    slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
-		NoTakeover: n.noTakeover,
-		Wanted:     n.listWanted(members),
-		Awaited:    n.listAwaited(current),
-		Far:        n.findFarPeers(members),
+		Yielded:    slices.Concat(r.parts.Network.YieldedAddrs(), r.wiring.refused),
+		NoTakeover: r.noTakeover,
+		Wanted:     r.listWanted(members),
+		Awaited:    r.listAwaited(current),
+		Far:        r.findFarPeers(members),
 	})
-	n.publish(func(v *view) { v.cluster = out })
-	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
-	n.pendingRequests = append(n.pendingRequests, out.Requests...)
+	r.publish(func(v *view) { v.cluster = out })
+	r.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
+	r.pendingRequests = append(r.pendingRequests, out.Requests...)
 	// The checkpoint tells the next router about the peers. It can be stored only in pinned state.
-	if out.Save && n.host.pinned {
-		n.wiring.checkpoint = encodeCheckpoint(n.cfg.Cluster, out)
+	if out.Save && r.parts.Pinned {
+		r.wiring.checkpoint = encodeCheckpoint(r.cfg.Cluster, out)
 	}
 	return out
 }
 
 // listWanted returns the requests that other parts want to make. The machine decides when they start.
-func (n *router) listWanted(members []reports.Member) (wanted []cluster.Request) {
+func (r *router) listWanted(members []reports.Member) (wanted []cluster.Request) {
 	for i := range members {
 		m := &members[i]
-		if n.flows.HasQueries(m.ID) {
+		if r.flows.HasQueries(m.ID) {
 			wanted = append(wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
 		isReportingPeer := !m.Local && m.State < reports.Stale
-		if isReportingPeer && n.table.NeedsHoldings(m.ID) {
+		if isReportingPeer && r.table.NeedsHoldings(m.ID) {
 			wanted = append(wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}
@@ -422,16 +422,29 @@ func (n *router) listWanted(members []reports.Member) (wanted []cluster.Request)
 
 // listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
 // host until then, and new flows may wait for the hosts in view.awaited.
-func (n *router) listAwaited(v *view) (ids []string) {
-	services := n.current.Load().Services
+func (r *router) listAwaited(v *view) (ids []string) {
+	services := r.current.Load().Services
 	for i := range v.cluster.Peers {
 		id := v.cluster.Peers[i].ID
-		hasUDPFlows := func(s Service) bool { return s.Proto == dpr.UDP && n.engine.Control().OpenFlows(id, s.Name) > 0 }
+		hasUDPFlows := func(s Service) bool { return s.Proto == dpr.UDP && r.engine.Control().OpenFlows(id, s.Name) > 0 }
 		if slices.Contains(v.awaited, id) || slices.ContainsFunc(services, hasUDPFlows) {
 			ids = append(ids, id)
 		}
 	}
 	return ids
+}
+
+// findFarPeers says by ID whether a member is far. It leaves out those whose distance is unknown.
+func (r *router) findFarPeers(members []reports.Member) map[string]bool {
+	probed := r.prober.Results()
+	far := make(map[string]bool)
+	for i := range members {
+		id := members[i].ID
+		if distance, isKnown := probed.DistanceTo(id); isKnown {
+			far[id] = distance.IsFar
+		}
+	}
+	return far
 }
 
 // applyOutput acts on the difference between an output and the one before.
@@ -479,7 +492,7 @@ func (l *loop) applyPeerChange(was, p *cluster.Peer) {
 // endGuard ends the effect of [SuppressResets], which keeps a booting host from resetting the connections that its
 // peers serve. That guard is needed until this host has synced for the first time, and so knows these connections.
 func (l *loop) endGuard(out *cluster.Output) {
-	if l.hasEndedGuard || l.host.removeGuard == nil {
+	if l.hasEndedGuard || l.parts.removeGuard == nil {
 		return
 	}
 	// A host that hears no peer stops holding packets, too. But its switch port may only be late, so it keeps the
@@ -495,7 +508,7 @@ func (l *loop) endGuard(out *cluster.Output) {
 	}
 	l.hasEndedGuard = true
 	l.calls.Go(l.ctx, func() {
-		if err := l.host.removeGuard(); err != nil {
+		if err := l.parts.removeGuard(); err != nil {
 			l.cfg.Logger.Warn("cannot remove the guard against resets at boot; if there is one, it ends by itself", "err", err)
 		}
 	})

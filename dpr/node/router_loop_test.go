@@ -30,6 +30,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
@@ -186,10 +187,11 @@ func (s *fixture) start(t *testing.T, edit func(*Config)) {
 	if edit != nil {
 		edit(&cfg)
 	}
-	n, err := assembleRouter(cfg, Parts{
-		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
-		Listener: new(net.TCPListener), Dial: s.dial, pinned: true,
-	})
+	n, err := assembleRouter(cfg, routerParts{Parts: platform.Parts{
+		Datapath: s, Network: s,
+		Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		Listener: new(net.TCPListener), Dial: s.dial, Pinned: true,
+	}})
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
@@ -457,10 +459,11 @@ func withManyPeers(t testing.TB, peers int) (report func(), jobs map[string]func
 	n, err := newRouter(Config{
 		ID: "a", Addr: netip.MustParseAddr("198.18.0.1"), Services: []Service{{Name: "web", Port: 80}},
 		Peers: []string{caller.String()}, Keys: smallConfig().Keys, Logger: slog.New(slog.DiscardHandler),
-	}, Parts{
-		system: systemOf(datapathtest.Idle{}), Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+	}, routerParts{Parts: platform.Parts{
+		Datapath: datapathtest.Idle{}, Network: datapathtest.Idle{},
+		Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
-	})
+	}})
 	require.NoError(t, err)
 	n.prober = probe.New(probe.Config{Offloads: true, Completed: n.engine.Control().CompletedHandshakes})
 	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })

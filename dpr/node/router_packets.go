@@ -12,22 +12,22 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// runRouter is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
+// runPacketLoop is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
 // if it has closed the device itself.
-func (n *router) runRouter(ctx context.Context) error {
-	router := &dpr.Router{
-		Engine:    n.engine,
-		Stack:     n.prober.Filter(n.host.Device),
-		Tunnel:    n.prober.Filter(n.host.Tunnel),
-		Network:   n.host.Replies,
-		Heartbeat: n.sendHeartbeat,
-		OnBacklog: n.lag.record,
+func (r *router) runPacketLoop(ctx context.Context) error {
+	packets := &dpr.Router{
+		Engine:    r.engine,
+		Stack:     r.prober.Filter(r.parts.Device),
+		Tunnel:    r.prober.Filter(r.parts.Tunnel),
+		Network:   r.parts.Replies,
+		Heartbeat: r.sendHeartbeat,
+		OnBacklog: r.lag.record,
 	}
 	closed := "a device"
-	if n.cfg.TUN != nil {
-		closed = "the TUN " + n.cfg.TUN.Name()
+	if r.cfg.TUN != nil {
+		closed = "the TUN " + r.cfg.TUN.Name()
 	}
-	if err := router.Run(ctx); err != nil {
+	if err := packets.Run(ctx); err != nil {
 		return err
 	}
 	return fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed)
@@ -36,21 +36,21 @@ func (n *router) runRouter(ctx context.Context) error {
 // sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces
 // them, since they would go on choosing peers that have failed meanwhile. It must not stop the heartbeat
 // instead: in user space, existing flows need the engine, too.
-func (n *router) sendHeartbeat(now time.Time) {
+func (r *router) sendHeartbeat(now time.Time) {
 	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
 	const slack = time.Second
-	last := n.refreshed.Load()
-	isLoopStuck := last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack
+	last := r.refreshed.Load()
+	isLoopStuck := last != nil && now.Sub(*last) >= 2*r.cfg.Period+slack
 	if isLoopStuck {
-		for _, s := range n.current.Load().Services {
+		for _, s := range r.current.Load().Services {
 			// This fails for a service that is just being added or removed, which does no harm.
-			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now)
+			_ = r.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now)
 		}
 	}
-	if n.lag.wasBehindWithin(failOpenFor, now) {
-		n.host.Datapath.FailOpen()
+	if r.lag.wasBehindWithin(failOpenFor, now) {
+		r.parts.Datapath.FailOpen()
 	}
-	n.host.Datapath.Heartbeat()
+	r.parts.Datapath.Heartbeat()
 }
 
 // A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts

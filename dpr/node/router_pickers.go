@@ -17,28 +17,28 @@ import (
 
 // updatePickers gives each service a picker that knows the latest load, and which hosts may get connections. It reports
 // whether the pickers that are in use go by notices, and not by reports. The caller holds mu.
-func (n *router) updatePickers(now time.Time) (byNotices bool) {
-	v := n.view.Load()
+func (r *router) updatePickers(now time.Time) (byNotices bool) {
+	v := r.view.Load()
 	facts := &checks.Facts{
 		Own:         v.own,
 		Cluster:     v.cluster,
-		Probes:      n.prober.Results(),
+		Probes:      r.prober.Results(),
 		Members:     make(map[string]reports.Member),
-		Wired:       n.wiring.peers,
-		Network:     n.host.Network,
+		Wired:       r.wiring.peers,
+		Network:     r.parts.Network,
 		Joining:     v.joining,
 		NoRedirects: v.drain&StopRedirecting != 0,
 	}
-	services := n.current.Load().Services
+	services := r.current.Load().Services
 	names := make([]string, len(services))
 	for i := range services {
 		names[i] = services[i].Name
 	}
-	snapshots, members := n.table.Snapshots(names, now)
+	snapshots, members := r.table.Snapshots(names, now)
 	for _, m := range members {
 		facts.Members[m.ID] = m
 	}
-	isBehind := n.lag.check(now, n.cfg.Logger)
+	isBehind := r.lag.check(now, r.cfg.Logger)
 
 	var (
 		exclusions     []checks.Exclusion
@@ -55,9 +55,9 @@ func (n *router) updatePickers(now time.Time) (byNotices bool) {
 		if wrapper, ignoresPrice := s.Policy.(policies.IgnorePrice); ignoresPrice {
 			s.Policy = wrapper.Policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
 		} else {
-			n.setPrices(s.Name, snap, v.routes, members)
+			r.setPrices(s.Name, snap, v.routes, members)
 		}
-		outcome := n.judge.Evaluate(s.forChecks(), snap, facts, now)
+		outcome := r.judge.Evaluate(s.forChecks(), snap, facts, now)
 		exclusions = append(exclusions, outcome.Exclusions...)
 		for i := range outcome.Verdicts {
 			host := &snap.Hosts[i]
@@ -81,13 +81,13 @@ func (n *router) updatePickers(now time.Time) (byNotices bool) {
 		constraints.Behind = isBehind && canFailOpen
 		if s.Persistence > 0 {
 			persistence[s.Name] = s.Persistence
-			constraints.TemplatesUnsynced = n.templates.IsUnsynced()
+			constraints.TemplatesUnsynced = r.templates.IsUnsynced()
 			constraints.QUIC = s.QUIC
 		}
-		awaited = append(awaited, n.findAwaited(constraints)...)
+		awaited = append(awaited, r.findAwaited(constraints)...)
 		constraints.NoTrials = s.isDryRun() || facts.Joining || constraints.Behind
 
-		hasNotices, hasRedirected := n.notifier.Attach(s.Name, snap)
+		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)
 		switch {
 		case hasNotices:
 			someUseNotices = true
@@ -95,13 +95,13 @@ func (n *router) updatePickers(now time.Time) (byNotices bool) {
 			someUseReports = true
 		}
 
-		policy := n.choosePolicy(&s, facts, constraints.Behind)
-		err := n.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
-		if err != nil && n.loggedErrors.IsNew(err.Error(), now) {
-			n.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)
+		policy := r.choosePolicy(&s, facts, constraints.Behind)
+		err := r.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
+		if err != nil && r.loggedErrors.IsNew(err.Error(), now) {
+			r.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)
 		}
 	}
-	n.publish(func(v *view) {
+	r.publish(func(v *view) {
 		v.exclusions = exclusions
 		v.udpDrains = udpDrains
 		v.awaited = awaited
@@ -115,10 +115,10 @@ func (n *router) updatePickers(now time.Time) (byNotices bool) {
 // findAwaited returns the hosts for which new flows of a service would wait, since their routers may only be restarting.
 // A bound client waits for its own host. Other clients wait, or are kept from the backups, if no host is usable.
 // That no usable host serves one of the frontends is too rare to look for: its clients wait for the slower verdict.
-func (n *router) findAwaited(c *choice.Constraints) (ids []string) {
+func (r *router) findAwaited(c *choice.Constraints) (ids []string) {
 	hasUsableHost := slices.ContainsFunc(c.Hosts, func(h choice.Candidate) bool { return h.Usable })
 	for _, host := range c.Hosts {
-		hasBoundClients := c.Persistence > 0 && n.templates.HasBoundClients(host)
+		hasBoundClients := c.Persistence > 0 && r.templates.HasBoundClients(host)
 		isNeeded := hasBoundClients || !hasUsableHost
 		if host.Awaited && isNeeded {
 			ids = append(ids, host.ID)
@@ -129,9 +129,9 @@ func (n *router) findAwaited(c *choice.Constraints) (ids []string) {
 
 // choosePolicy returns the policy that builds a service's picker. That is the configured one, unless this host must
 // not redirect at present. failsOpen says that the router is behind, and that this host can serve the service itself.
-func (n *router) choosePolicy(s *Service, facts *checks.Facts, failsOpen bool) lb.Policy {
+func (r *router) choosePolicy(s *Service, facts *checks.Facts, failsOpen bool) lb.Policy {
 	configured := s.Policy
-	if inspector := n.cfg.inspector; inspector != nil {
+	if inspector := r.cfg.inspector; inspector != nil {
 		configured = inspector.Choices.Recording(s.Name, configured)
 	}
 	switch {
@@ -145,8 +145,8 @@ func (n *router) choosePolicy(s *Service, facts *checks.Facts, failsOpen bool) l
 }
 
 // setPrices sets lb.Host.Price in a service's snapshot.
-func (n *router) setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
-	hasDownloads := n.hasDownloads(service, members)
+func (r *router) setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
+	hasDownloads := r.hasDownloads(service, members)
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
 		h.Price = routes[h.ID].priced().Price(hasDownloads)
@@ -155,7 +155,7 @@ func (n *router) setPrices(service string, snap *lb.Snapshot, routes map[string]
 
 // hasDownloads reports whether a service's responses are downloads. One host's word is enough, since a host with few
 // clients knows nothing about its responses.
-func (n *router) hasDownloads(service string, members []reports.Member) bool {
+func (r *router) hasDownloads(service string, members []reports.Member) bool {
 	var longest uint32
 	for i := range members {
 		m := &members[i]
@@ -163,20 +163,7 @@ func (n *router) hasDownloads(service string, members []reports.Member) bool {
 			longest = max(longest, report.ConnStats.ResponseBytes)
 		}
 	}
-	return n.downloads.Observe(service, longest, time.Now())
-}
-
-// findFarPeers says by ID whether a member is far. It leaves out those whose distance is unknown.
-func (n *router) findFarPeers(members []reports.Member) map[string]bool {
-	probed := n.prober.Results()
-	far := make(map[string]bool)
-	for i := range members {
-		id := members[i].ID
-		if distance, isKnown := probed.DistanceTo(id); isKnown {
-			far[id] = distance.IsFar
-		}
-	}
-	return far
+	return r.downloads.Observe(service, longest, time.Now())
 }
 
 // isDryRun reports whether the service is only measured, and never redirected.
@@ -186,27 +173,19 @@ func (s *Service) isDryRun() bool {
 }
 
 // describeDryRun returns what this host has measured of a service, or nil if the service is balanced.
-func (n *router) describeDryRun(s *Service, members []reports.Member) *status.DryRun {
+func (r *router) describeDryRun(s *Service, members []reports.Member) *status.DryRun {
 	if !s.isDryRun() {
 		return nil
 	}
 	run := &status.DryRun{
 		HasWaits:  s.Proto == dpr.TCP || s.Load != nil,
-		Waits:     n.notifier.Waits(s.Name, price.HistorySpan),
+		Waits:     r.notifier.Waits(s.Name, price.HistorySpan),
 		Prices:    make(map[string]time.Duration),
-		Unhealthy: !n.monitor.Health(s.Name).Healthy,
+		Unhealthy: !r.monitor.Health(s.Name).Healthy,
 	}
-	hasDownloads := n.hasDownloads(s.Name, members)
-	for peer, r := range n.view.Load().routes {
-		run.Prices[peer] = r.priced().Price(hasDownloads)
+	hasDownloads := r.hasDownloads(s.Name, members)
+	for peer, route := range r.view.Load().routes {
+		run.Prices[peer] = route.priced().Price(hasDownloads)
 	}
 	return run
-}
-
-// measureWaits puts the rate and the mean wait of each service into this host's report.
-func (l *loop) measureWaits(now time.Time) {
-	for _, s := range l.current.Load().Services {
-		rate, meanWait := l.notifier.ReadMeter(s.Name, s.isDryRun())
-		l.table.SetWait(s.Name, rate, meanWait, now, l.checkInterval())
-	}
 }

@@ -17,8 +17,8 @@ import (
 var errRouterEnded = errors.New("node: Reconfigure after Run has ended: make another node")
 
 // Reconfigure implements [Node.Reconfigure].
-func (n *router) Reconfigure(cfg Config) error {
-	cfg, err := cfg.succeeding(&n.current.Load().Config)
+func (r *router) Reconfigure(cfg Config) error {
+	cfg, err := cfg.succeeding(&r.current.Load().Config)
 	if err != nil {
 		return err
 	}
@@ -26,34 +26,34 @@ func (n *router) Reconfigure(cfg Config) error {
 		return err
 	}
 	cfg.resolvePeerNames(context.Background(), resolveTimeout)
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.ended {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ended {
 		return errRouterEnded
 	}
-	old := n.current.Load()
-	next, err := n.usage.nextSetup(old, cfg)
+	old := r.current.Load()
+	next, err := r.usage.nextSetup(old, cfg)
 	if err != nil {
 		return err
 	}
-	return n.replaceSetup(old, next)
+	return r.replaceSetup(old, next)
 }
 
 // replaceSetup applies the next setup, and rolls back to the old one if any part rejects it.
-func (n *router) replaceSetup(old, next *setup) error {
+func (r *router) replaceSetup(old, next *setup) error {
 	// Endpoints are checked only if they change: an address that this host has lost must not block other changes.
 	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) {
 		for _, s := range next.endpoints() {
-			if err := n.host.Network.CheckServices([]dpr.Service{s}); err != nil {
+			if err := r.parts.Network.CheckServices([]dpr.Service{s}); err != nil {
 				return fmt.Errorf("node: %w", setting.Within(next.serviceField(s.Name), err))
 			}
 		}
 	}
-	if err := n.applySetup(next); err != nil {
-		return errors.Join(err, n.applySetup(old))
+	if err := r.applySetup(next); err != nil {
+		return errors.Join(err, r.applySetup(old))
 	}
-	n.current.Store(next)
-	n.updatePickers(time.Now())
+	r.current.Store(next)
+	r.updatePickers(time.Now())
 	return nil
 }
 
@@ -67,56 +67,56 @@ func (c *Config) serviceField(service string) string {
 
 // applySetup passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
 // can see.
-func (n *router) applySetup(s *setup) error {
-	n.host.Network.SetFrontends(s.frontendAddrs())
-	n.checkAddrs(s)
-	if err := n.wire(s); err != nil {
+func (r *router) applySetup(s *setup) error {
+	r.parts.Network.SetFrontends(s.frontendAddrs())
+	r.checkAddrs(s)
+	if err := r.wire(s); err != nil {
 		return err
 	}
-	if err := n.attachCounters(s); err != nil {
+	if err := r.attachCounters(s); err != nil {
 		return err
 	}
-	if err := n.engine.Control().SetTimeouts(s.Timeouts); err != nil {
+	if err := r.engine.Control().SetTimeouts(s.Timeouts); err != nil {
 		return err
 	}
-	if err := n.setKeys(s); err != nil {
+	if err := r.setKeys(s); err != nil {
 		return err
 	}
-	if err := n.setTargets(s); err != nil {
+	if err := r.setTargets(s); err != nil {
 		return err
 	}
-	n.monitor.SetServices(s.forChecks())
-	return n.publishSelf(s)
+	r.monitor.SetServices(s.forChecks())
+	return r.publishSelf(s)
 }
 
 // setKeys passes the keys to all parts but the datapath, which gets them from wire.
-func (n *router) setKeys(s *setup) error {
-	if err := n.host.Tunnel.SetKeys(s.Keys...); err != nil {
+func (r *router) setKeys(s *setup) error {
+	if err := r.parts.Tunnel.SetKeys(s.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	n.transport.SetKeys(s.keyring)
-	n.notifier.SetKeys(s.keyring)
-	return n.channel.SetKeys(s.keyring)
+	r.transport.SetKeys(s.keyring)
+	r.notifier.SetKeys(s.keyring)
+	return r.channel.SetKeys(s.keyring)
 }
 
 // dropUnused drops the removed services whose last connection has ended.
-func (n *router) dropUnused() {
-	old := n.current.Load()
+func (r *router) dropUnused() {
+	old := r.current.Load()
 	if len(old.formerServices) == 0 {
 		return
 	}
-	n.engine.Tick(time.Now()) // updates its connection counts
+	r.engine.Tick(time.Now()) // updates its connection counts
 	next := &setup{Config: old.Config}
 	for _, was := range old.formerServices {
-		if n.usage.hasConns(was.Name) {
+		if r.usage.hasConns(was.Name) {
 			next.formerServices = append(next.formerServices, was)
 		}
 	}
 	if len(next.formerServices) == len(old.formerServices) {
 		return
 	}
-	if err := n.replaceSetup(old, next); err != nil {
-		n.cfg.Logger.Error("cannot remove former services", "err", err)
+	if err := r.replaceSetup(old, next); err != nil {
+		r.cfg.Logger.Error("cannot remove former services", "err", err)
 	}
 }
 

@@ -10,21 +10,21 @@ import (
 )
 
 // publishSelf updates this host's entry in the load table. The caller holds mu.
-func (n *router) publishSelf(s *setup) error {
+func (r *router) publishSelf(s *setup) error {
 	self := s.ownReport()
-	v := n.view.Load()
-	self.Incarnation = n.incarnation
+	v := r.view.Load()
+	self.Incarnation = r.incarnation
 	self.State = v.state()
 	self.Frontends = v.own.Reportable()
-	n.checkTakeovers()
-	self.NoTakeover = n.noTakeover
+	r.checkTakeovers()
+	self.NoTakeover = r.noTakeover
 	for i := range self.Services {
 		service := &self.Services[i]
-		service.Conns = n.engine.Control().ServingGauge(service.Name)
-		service.Full = n.tableFull || n.blocked // In both cases, this host cannot serve redirected flows.
-		service.Bridged = n.bridged
+		service.Conns = r.engine.Control().ServingGauge(service.Name)
+		service.Full = r.tableFull || r.blocked // In both cases, this host cannot serve redirected flows.
+		service.Bridged = r.bridged
 		service.Frontends = v.own.AsReported(service.Frontends)
-		health := n.monitor.Health(service.Name)
+		health := r.monitor.Health(service.Name)
 		service.Unhealthy = !health.Healthy
 		service.Slow = health.Slow
 		service.Unchecked = health.Unchecked
@@ -33,89 +33,9 @@ func (n *router) publishSelf(s *setup) error {
 	for _, service := range s.Services {
 		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: service.Load})
 	}
-	n.notifier.SetServices(watchable)
-	return n.table.SetSelf(self)
+	r.notifier.SetServices(watchable)
+	return r.table.SetSelf(self)
 }
-
-// checkTakeovers finds out whether this host may and can take over others, with the addresses that it has now.
-func (n *router) checkTakeovers() {
-	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(n.view.Load().own.Config)
-}
-
-// publishHealth tells the peers at once how this host's servers are. The caller holds mu.
-func (n *router) publishHealth() {
-	for _, s := range n.current.Load().Services {
-		if health := n.monitor.Health(s.Name); !health.Unchecked {
-			n.table.SetHealth(s.Name, health.Healthy, health.Slow)
-		}
-	}
-}
-
-// followHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
-func (n *router) followHealth(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-n.monitor.Changed():
-			n.locked(n.publishHealth)
-		}
-	}
-}
-
-// checkAddrs finds out which addresses of a setup this host has, and reports whether anything has changed. The caller
-// holds mu.
-func (n *router) checkAddrs(s *setup) (changed bool) {
-	was := n.view.Load().own
-	next := was.Next(s.addresses(), n.host.Network, n.cfg.Logger)
-	if next == was {
-		return false
-	}
-	n.publish(func(v *view) { v.own = next })
-	return true
-}
-
-// refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
-// redirected flows. The caller holds mu.
-func (n *router) refreshOwnReport() {
-	wasFull := n.tableFull
-	wasBlocked := n.blocked
-	wasBridged := n.bridged
-
-	stats, err := n.host.Datapath.Stats()
-	s := n.current.Load()
-	addrsChanged := n.checkAddrs(s)
-	n.bridged = n.host.Network.HasBridge()
-	mayStillBeFull := wasFull && err != nil // An error does not show that the table has room again.
-	n.tableFull = stats.Full || mayStillBeFull
-	n.blocked = stats.Blocked != "" // The datapath logs this itself.
-
-	n.fillingTables.update(n.tableUsage(&stats), n.cfg.Logger)
-	switch {
-	case n.tableFull && !wasFull:
-		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
-	case !n.tableFull && wasFull:
-		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	}
-	hasChanged := addrsChanged || n.tableFull != wasFull || n.blocked != wasBlocked || n.bridged != wasBridged
-	if hasChanged {
-		_ = n.publishSelf(s) // This cannot fail, since the setup was valid with all of its addresses.
-	}
-}
-
-// sampleResources measures the host's resources until ctx is done.
-func (n *router) sampleResources(ctx context.Context) error {
-	if n.cfg.Resources == nil {
-		return nil
-	}
-	table := new(loadinfo.Table).Use(n.table)
-	interval := max(n.cfg.Period, minSampleInterval)
-	return n.cfg.Resources.Run(ctx, table, interval)
-}
-
-// minSampleInterval is the minimum time between two resource samples. Sampling costs more than everything else
-// that an idle node does, and usage over shorter intervals says little.
-const minSampleInterval = 2 * time.Second
 
 // state returns what this host reports. It is derived and not stored, so that a drain cannot end the joining.
 func (v *view) state() reports.State {
@@ -130,7 +50,95 @@ func (v *view) state() reports.State {
 
 // publishState is publish for the facts from which the state follows. It wakes the loop, even if the state stays.
 // The caller holds mu.
-func (n *router) publishState(edit func(*view)) {
-	n.publish(edit)
-	n.table.SetState(n.view.Load().state())
+func (r *router) publishState(edit func(*view)) {
+	r.publish(edit)
+	r.table.SetState(r.view.Load().state())
+}
+
+// checkTakeovers finds out whether this host may and can take over others, with the addresses that it has now.
+func (r *router) checkTakeovers() {
+	r.noTakeover = r.cfg.NoTakeover || !r.parts.canHold() || r.standby.IsUnable(r.view.Load().own.Config)
+}
+
+// publishHealth tells the peers at once how this host's servers are. The caller holds mu.
+func (r *router) publishHealth() {
+	for _, s := range r.current.Load().Services {
+		if health := r.monitor.Health(s.Name); !health.Unchecked {
+			r.table.SetHealth(s.Name, health.Healthy, health.Slow)
+		}
+	}
+}
+
+// followHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
+func (r *router) followHealth(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-r.monitor.Changed():
+			r.locked(r.publishHealth)
+		}
+	}
+}
+
+// checkAddrs finds out which addresses of a setup this host has, and reports whether anything has changed. The caller
+// holds mu.
+func (r *router) checkAddrs(s *setup) (changed bool) {
+	was := r.view.Load().own
+	next := was.Next(s.addresses(), r.parts.Network, r.cfg.Logger)
+	if next == was {
+		return false
+	}
+	r.publish(func(v *view) { v.own = next })
+	return true
+}
+
+// refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
+// redirected flows. The caller holds mu.
+func (r *router) refreshOwnReport() {
+	wasFull := r.tableFull
+	wasBlocked := r.blocked
+	wasBridged := r.bridged
+
+	stats, err := r.parts.Datapath.Stats()
+	s := r.current.Load()
+	addrsChanged := r.checkAddrs(s)
+	r.bridged = r.parts.Network.HasBridge()
+	mayStillBeFull := wasFull && err != nil // An error does not show that the table has room again.
+	r.tableFull = stats.Full || mayStillBeFull
+	r.blocked = stats.Blocked != "" // The datapath logs this itself.
+
+	r.fillingTables.update(r.tableUsage(&stats), r.cfg.Logger)
+	switch {
+	case r.tableFull && !wasFull:
+		r.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
+	case !r.tableFull && wasFull:
+		r.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
+	}
+	hasChanged := addrsChanged || r.tableFull != wasFull || r.blocked != wasBlocked || r.bridged != wasBridged
+	if hasChanged {
+		_ = r.publishSelf(s) // This cannot fail, since the setup was valid with all of its addresses.
+	}
+}
+
+// measureWaits puts the rate and the mean wait of each service into this host's report.
+func (l *loop) measureWaits(now time.Time) {
+	for _, s := range l.current.Load().Services {
+		rate, meanWait := l.notifier.ReadMeter(s.Name, s.isDryRun())
+		l.table.SetWait(s.Name, rate, meanWait, now, l.checkInterval())
+	}
+}
+
+// minSampleInterval is the minimum time between two resource samples. Sampling costs more than everything else
+// that an idle node does, and usage over shorter intervals says little.
+const minSampleInterval = 2 * time.Second
+
+// sampleResources measures the host's resources until ctx is done.
+func (r *router) sampleResources(ctx context.Context) error {
+	if r.cfg.Resources == nil {
+		return nil
+	}
+	table := new(loadinfo.Table).Use(r.table)
+	interval := max(r.cfg.Period, minSampleInterval)
+	return r.cfg.Resources.Run(ctx, table, interval)
 }

@@ -32,7 +32,8 @@ func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 // configure makes k the kernel of a node, whose service gets the addresses.
 func (k *multihomed) configure(t *testing.T, n *router, addrs ...string) *multihomed {
 	cfg := n.cfg
-	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
+	n.parts.useSystem(k)
+	cfg.Services = []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
 	require.NoError(t, n.Reconfigure(cfg))
 	n.refreshOwnReport()
 	return k
@@ -60,7 +61,8 @@ func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
 func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	both := ips("192.0.2.1", "192.0.2.77")
 	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
-	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
+	n.parts.useSystem(link)
+	n.current.Load().Services[0].Addrs = both
 	reported := func() []netip.Addr {
 		n.refreshOwnReport()
 		return n.table.Members(time.Now())[0].Frontends

@@ -23,9 +23,12 @@ import (
 const syncTimeout = 2 * time.Second
 
 // travelTime returns how much longer a call may take because of the way to a peer.
-func (n *router) travelTime(peer string) time.Duration {
-	return rpc.TravelTime(n.prober.Results().Allowance(peer))
+func (r *router) travelTime(peer string) time.Duration {
+	return rpc.TravelTime(r.prober.Results().Allowance(peer))
 }
+
+// longestRoundTrip returns the round-trip time of the farthest peer.
+func (r *router) longestRoundTrip() time.Duration { return r.prober.Results().LongestRoundTrip() }
 
 // startRequests starts the I/O that the state machine has requested. Each result becomes an event.
 func (l *loop) startRequests() {
@@ -53,52 +56,52 @@ func (l *loop) startRequests() {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *router) performRequest(ctx context.Context, r cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
-	e := cluster.Event{Request: r}
-	switch r.Kind {
+func (r *router) performRequest(ctx context.Context, request cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
+	e := cluster.Event{Request: request}
+	switch request.Kind {
 	case cluster.Ping:
-		ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2+n.prober.Results().Allowance(r.Peer))
+		ctx, cancel := context.WithTimeout(ctx, r.cfg.Period/2+r.prober.Results().Allowance(request.Peer))
 		defer cancel()
-		e.OK, e.Refused = n.channel.Ping(ctx, r.Node)
+		e.OK, e.Refused = r.channel.Ping(ctx, request.Node)
 	case cluster.PingGateway:
-		e.OK = !n.host.Network.IsIsolated(ctx)
+		e.OK = !r.parts.Network.IsIsolated(ctx)
 	case cluster.ProbeAddrs:
-		host.Frontends = r.Addrs
-		e.FreeAddrs, e.OK = n.standby.ProbeAddrs(ctx, n.view.Load().own, *host)
+		host.Frontends = request.Addrs
+		e.FreeAddrs, e.OK = r.standby.ProbeAddrs(ctx, r.view.Load().own, *host)
 	case cluster.Sync:
 		var response syncResponse
-		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		response, e.OK = r.syncWith(ctx, host, request.Addrs, held)
 		e.Records = response.Records
 		e.Hears = response.Hears
 		if e.OK {
-			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
+			r.templates.Fetch(ctx, targetOf(host), request.Addrs)
 		}
 	case cluster.QueryFlows:
-		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)
+		_, e.OK = r.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:
-		e.OK = n.caller.fetchHoldings(ctx, targetOf(host))
+		e.OK = r.caller.fetchHoldings(ctx, targetOf(host))
 	case cluster.Verify:
-		_, keepsFailing := n.view.Load().cluster.Unverified[host.ID]
-		e.OK, e.Refused, e.Pinned = n.caller.confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
+		_, keepsFailing := r.view.Load().cluster.Unverified[host.ID]
+		e.OK, e.Refused, e.Pinned = r.caller.confirm(ctx, targetOf(host), request.Report.Incarnation, keepsFailing)
 	}
 	return e
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, syncTimeout+n.travelTime(host.ID))
+func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout+r.travelTime(host.ID))
 	defer cancel()
-	records := n.view.Load().cluster.SyncRecords(time.Now())
+	records := r.view.Load().cluster.SyncRecords(time.Now())
 	request := syncRequest{frontends, held, records}
-	if n.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
+	if r.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
 		return syncResponse{}, false
 	}
 	if len(frontends) == 0 {
 		return response, true
 	}
-	n.mu.Lock() // so that the kernel knows each peer that the engine knows
-	defer n.mu.Unlock()
-	return response, n.flows.Install(host.ID, response.Flows, frontends)
+	r.mu.Lock() // so that the kernel knows each peer that the engine knows
+	defer r.mu.Unlock()
+	return response, r.flows.Install(host.ID, response.Flows, frontends)
 }
 
 // An inbox queues the input of the loop. Several goroutines may call its methods at once.

@@ -25,53 +25,45 @@ const (
 	pathHandler = "/program"
 )
 
-// shutdownCallTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
-func (n *router) shutdownCallTimeout() time.Duration {
-	return 500*time.Millisecond + 2*rpc.TravelTime(n.longestRoundTrip())
-}
-
-// longestRoundTrip returns the round-trip time of the farthest peer.
-func (n *router) longestRoundTrip() time.Duration { return n.prober.Results().LongestRoundTrip() }
-
 // dialPeer connects to a peer's control channel, and tells the prober how long the handshake has taken.
-func (n *router) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-	conn, err := n.host.Dial(ctx, to)
+func (r *router) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	conn, err := r.parts.Dial(ctx, to)
 	if socket, ok := conn.(*net.TCPConn); ok {
-		n.prober.RecordHandshake(to, kernelRoundTrip(socket))
+		r.prober.RecordHandshake(to, kernelRoundTrip(socket))
 	}
 	return conn, err
 }
 
 // handleCalls connects the paths of the control channel to those who respond.
-func (n *router) handleCalls(mux *http.ServeMux) {
+func (r *router) handleCalls(mux *http.ServeMux) {
 	type none = struct{}
 	rpc.Handle(mux, pathRun, func(context.Context, string, none) (runInfo, error) {
-		return runInfo{Incarnation: n.incarnation, Pinned: n.host.pinned}, nil
+		return runInfo{Incarnation: r.incarnation, Pinned: r.parts.Pinned}, nil
 	})
 	rpc.Handle(mux, pathHoldings, func(context.Context, string, none) (reports.Holdings, error) {
-		return n.table.Holdings(), nil
+		return r.table.Holdings(), nil
 	})
-	rpc.Handle(mux, pathSync, n.serveSync)
+	rpc.Handle(mux, pathSync, r.serveSync)
 	rpc.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
-		return none{}, n.inbox.postRetirement(ctx, caller)
+		return none{}, r.inbox.postRetirement(ctx, caller)
 	})
-	rpc.Handle(mux, flowsync.PathEnd, n.serveEnd)
-	rpc.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
+	rpc.Handle(mux, flowsync.PathEnd, r.serveEnd)
+	rpc.Handle(mux, flowsync.PathStates, r.flows.LookUpStates)
 	rpc.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
-		if addr := n.table.NodeAddr(caller); addr.IsValid() {
-			n.flows.Reconcile(ctx, rpc.Target{ID: caller, Addr: addr})
+		if addr := r.table.NodeAddr(caller); addr.IsValid() {
+			r.flows.Reconcile(ctx, rpc.Target{ID: caller, Addr: addr})
 		}
 		return none{}, nil
 	})
 	rpc.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {
-		return n.flows.Release(ctx, n.view.Load().own, request)
+		return r.flows.Release(ctx, r.view.Load().own, request)
 	})
-	n.templates.HandleCalls(mux)
-	if n.cfg.inspector != nil {
-		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, n.cfg.inspector.PeerHandler()))
+	r.templates.HandleCalls(mux)
+	if r.cfg.inspector != nil {
+		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, r.cfg.inspector.PeerHandler()))
 	}
-	if n.cfg.Handler != nil {
-		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, n.cfg.Handler))
+	if r.cfg.Handler != nil {
+		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, r.cfg.Handler))
 	}
 }
 
@@ -90,18 +82,14 @@ func listAlive(out *cluster.Output) (peers []rpc.Target) {
 
 // isKnownPeer reports whether requests from the address are allowed. Hosts that are still being verified may
 // call, too: otherwise two new hosts could wait for each other.
-func (n *router) isKnownPeer(from netip.Addr) bool {
-	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
-	out := n.view.Load().cluster
-	if n.table.HostAt(node) != "" || slices.Contains(out.Verifying, node) {
+func (r *router) isKnownPeer(from netip.Addr) bool {
+	node := netip.AddrPortFrom(from, r.cfg.TunnelPort)
+	out := r.view.Load().cluster
+	if r.table.HostAt(node) != "" || slices.Contains(out.Verifying, node) {
 		return true
 	}
 	return slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
 }
-
-// CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
-// It is experimental, like [Node.Call].
-func CallerID(r *http.Request) string { return rpc.CallerID(r) }
 
 // A syncRequest requests the flows that a peer serves for some frontends. It may name none, and only exchange records.
 type syncRequest struct {
@@ -118,17 +106,17 @@ type syncResponse struct {
 	Hears map[string]bool `json:"hears,omitempty"`
 }
 
-func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
+func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
 	if len(request.Records) > 0 {
-		err = n.inbox.post(ctx, cluster.Event{
+		err = r.inbox.post(ctx, cluster.Event{
 			Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()},
 			Records: request.Records,
 		})
 	}
 	if err == nil {
-		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)
+		response.Flows, err = r.flows.Serve(ctx, request.Frontends, request.Held)
 	}
-	out := n.view.Load().cluster
+	out := r.view.Load().cluster
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
@@ -136,10 +124,10 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 }
 
 // callProgram makes a call in the lane that never delays the router's own.
-func (n *router) callProgram(ctx context.Context, host, path string, request, response any) error {
-	addr := n.table.NodeAddr(host)
+func (r *router) callProgram(ctx context.Context, host, path string, request, response any) error {
+	addr := r.table.NodeAddr(host)
 	if !addr.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
-	return n.channel.Call(ctx, rpc.Target{ID: host, Addr: addr, Lane: rpc.ProgramLane}, path, request, response)
+	return r.channel.Call(ctx, rpc.Target{ID: host, Addr: addr, Lane: rpc.ProgramLane}, path, request, response)
 }

@@ -12,31 +12,17 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// isServingQUIC reports whether a QUIC server of this host may still have a connection in use.
-func (n *router) isServingQUIC() bool {
-	isOpen := make(map[string]bool)
-	for _, s := range n.current.Load().Services {
-		if s.QUIC && n.monitor.IsListening(s.forChecks()) {
-			isOpen[s.Name] = true
-		}
-	}
-	if len(isOpen) == 0 {
-		return false
-	}
-	isAnsweredHere := func(f *dpr.FlowInfo) bool { return isOpen[f.Service] && isServedHere(f) && !f.Unreplied }
-	return n.hasActiveFlow(isAnsweredHere)
-}
-
 // connectionsSurvive reports whether redirected connections would outlast this router, given whether another follows.
 // Pinned BPF programs forward without any router. In user space, only the next router can.
-func (n *router) connectionsSurvive(hasSuccessor bool) bool {
-	if n.host.datapathKind == Userspace {
-		return hasSuccessor && !n.cfg.NoPin
+func (r *router) connectionsSurvive(hasSuccessor bool) bool {
+	if r.parts.datapathKind == Userspace {
+		return hasSuccessor && !r.cfg.NoPin
 	}
-	return n.host.pinned
+	return r.parts.Pinned
 }
 
 // isServedHere reports whether this host is a flow's serving host, whichever host the client has dialled.
@@ -50,15 +36,15 @@ func isRedirected(f *dpr.FlowInfo) bool {
 }
 
 // hasActiveFlow reports whether a flow that matches is still in use.
-func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
-	flows, err := n.Connections()
+func (r *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
+	flows, err := r.Connections()
 	if err != nil {
 		// Without the list, any connection that is counted may be one that matches.
-		counted := n.usage.count(n.current.Load().Services)
+		counted := r.usage.count(r.current.Load().Services)
 		return counted != status.Conns{}
 	}
 	for f := range flows {
-		if match(&f) && n.isActive(&f) {
+		if match(&f) && r.isActive(&f) {
 			return true
 		}
 	}
@@ -66,7 +52,7 @@ func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 }
 
 // isActive reports whether a flow is still in use. An open TCP connection is in use however long it has been silent.
-func (n *router) isActive(f *dpr.FlowInfo) bool {
+func (r *router) isActive(f *dpr.FlowInfo) bool {
 	if f.State == flowstate.Closed {
 		return false
 	}
@@ -79,65 +65,85 @@ func (n *router) isActive(f *dpr.FlowInfo) bool {
 	}
 	// A socket may be gone without a packet that says so, if its client has never closed it.
 	var socket [1]flowstate.SocketState
-	if err := n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]); err != nil {
+	if err := r.parts.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]); err != nil {
 		return true
 	}
 	return socket[0] != flowstate.SocketGone
 }
 
+// isServingQUIC reports whether a QUIC server of this host may still have a connection in use.
+func (r *router) isServingQUIC() bool {
+	isOpen := make(map[string]bool)
+	for _, s := range r.current.Load().Services {
+		if s.QUIC && r.monitor.IsListening(s.forChecks()) {
+			isOpen[s.Name] = true
+		}
+	}
+	if len(isOpen) == 0 {
+		return false
+	}
+	isAnsweredHere := func(f *dpr.FlowInfo) bool { return isOpen[f.Service] && isServedHere(f) && !f.Unreplied }
+	return r.hasActiveFlow(isAnsweredHere)
+}
+
+// shutdownCallTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
+func (r *router) shutdownCallTimeout() time.Duration {
+	return 500*time.Millisecond + 2*rpc.TravelTime(r.longestRoundTrip())
+}
+
 // endFlows asks the peers to end the connections that they serve for this host: the idle ones, or all if the request
 // says so. Meanwhile it resets the translated connections that this host serves, unless they are spared, and returns
 // their number.
-func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
-	ctx, cancel := context.WithTimeout(ctx, n.shutdownCallTimeout())
+func (r *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
+	ctx, cancel := context.WithTimeout(ctx, r.shutdownCallTimeout())
 	defer cancel()
 	var asking panics.Group
 	defer asking.Wait()
-	asking.Go(ctx, func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
+	asking.Go(ctx, func() { r.flows.EndRedirected(ctx, listAlive(r.view.Load().cluster), request) })
 
 	// The frontends of the peers are those that would be orphaned if no peer were left.
 	var frontends []netip.Addr
-	n.locked(func() { _, frontends = n.wiring.listOwnersAndOrphans(n.current.Load(), nil, nil) })
+	r.locked(func() { _, frontends = r.wiring.listOwnersAndOrphans(r.current.Load(), nil, nil) })
 	// A client of this host's own frontends is translated, too, if it has got another port.
-	frontends = append(frontends, n.current.Load().frontendAddrs()...)
-	ended, err := n.host.Datapath.Abort(frontends, spare)
-	if err != nil && n.loggedErrors.IsNew(err.Error(), time.Now()) {
-		n.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
+	frontends = append(frontends, r.current.Load().frontendAddrs()...)
+	ended, err := r.parts.Datapath.Abort(frontends, spare)
+	if err != nil && r.loggedErrors.IsNew(err.Error(), time.Now()) {
+		r.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
 	}
 	return ended
 }
 
 // takeLeave is step 5 of a stop: the last work of a router that can still forward packets and respond to its peers.
 // Every router that ends in an orderly way comes here, also after Close or the failure of a part.
-func (n *router) takeLeave(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, n.shutdownCallTimeout())
+func (r *router) takeLeave(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, r.shutdownCallTimeout())
 	defer cancel()
-	peers := listAlive(n.view.Load().cluster)
-	if !n.mustReset() {
+	peers := listAlive(r.view.Load().cluster)
+	if !r.mustReset() {
 		// The open connections are left to the next router. This host and its peers only find out which have just
 		// ended, since those would keep the pinned state in the kernel for nothing.
-		n.flows.ReconcileBothWays(ctx, peers)
+		r.flows.ReconcileBothWays(ctx, peers)
 		return
 	}
 
 	// The entries of ended connections would give a new client another port. After the resets, that client would hang.
-	n.host.Datapath.ForgetEnded()
+	r.parts.Datapath.ForgetEnded()
 	var servedByPeers []dpr.FlowKey
-	n.locked(func() {
-		allPeers := n.wiring.listNewlyGone(nil, nil) // Every peer that is not dead yet is about to be gone.
-		servedByPeers = n.flows.OpenFlowsOf(allPeers)
+	r.locked(func() {
+		allPeers := r.wiring.listNewlyGone(nil, nil) // Every peer that is not dead yet is about to be gone.
+		servedByPeers = r.flows.OpenFlowsOf(allPeers)
 	})
-	resetHere := n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)
+	resetHere := r.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)
 	if resetHere > 0 || len(servedByPeers) > 0 {
-		time.Sleep(resetTime + n.longestRoundTrip())
-		n.host.Datapath.ForgetEnded()
+		time.Sleep(resetTime + r.longestRoundTrip())
+		r.parts.Datapath.ForgetEnded()
 	}
-	n.flows.ReconcileBothWays(ctx, peers)
+	r.flows.ReconcileBothWays(ctx, peers)
 
 	// A peer may have failed to reset its clients. So this host forgets its peers, and makes each of these clients send
 	// a packet. That packet is no longer forwarded, and this host replies to it with a reset.
-	n.locked(n.forgetPeers)
-	n.flows.Solicit(servedByPeers)
+	r.locked(r.forgetPeers)
+	r.flows.Solicit(servedByPeers)
 	if len(servedByPeers) > 0 {
 		time.Sleep(resetTime)
 	}
@@ -145,43 +151,43 @@ func (n *router) takeLeave(ctx context.Context) {
 
 // forgetPeers takes all peers from the engine and the datapath, and tells the datapath that no router will adopt its
 // flows. The caller holds mu.
-func (n *router) forgetPeers() {
-	n.wiring.peers = nil
-	n.wiring.isFinal = true
-	n.publish(func(v *view) { v.cluster = new(cluster.Output) })
-	_ = n.wire(n.current.Load()) // The datapath is closed next in any case.
+func (r *router) forgetPeers() {
+	r.wiring.peers = nil
+	r.wiring.isFinal = true
+	r.publish(func(v *view) { v.cluster = new(cluster.Output) })
+	_ = r.wire(r.current.Load()) // The datapath is closed next in any case.
 }
 
 // serveEnd is the other side of endFlows. It ends the connections that this host serves for a peer whose router stops.
-func (n *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (struct{}, error) {
+func (r *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (struct{}, error) {
 	// The wiring has the peer without the addresses that it must not claim.
-	n.mu.Lock()
-	peer := n.wiring.peers[caller]
-	n.mu.Unlock()
+	r.mu.Lock()
+	peer := r.wiring.peers[caller]
+	r.mu.Unlock()
 	if len(peer.Frontends) == 0 {
 		return struct{}{}, nil
 	}
-	n.servers.stop(caller) // The servers that Node.Serve runs for the caller close their connections themselves.
+	r.servers.stop(caller) // The servers that Node.Serve runs for the caller close their connections themselves.
 	spare := func(inner dpr.FlowKey, idle time.Duration) bool {
-		if !request.All && n.servers.spareBusy(inner, idle) {
+		if !request.All && r.servers.spareBusy(inner, idle) {
 			return true
 		}
 		// At a shared address, another host may have redirected the connection.
-		return n.findEntryHost(inner) != caller
+		return r.findEntryHost(inner) != caller
 	}
-	_, err := n.host.Datapath.Abort(peer.Frontends, spare)
+	_, err := r.parts.Datapath.Abort(peer.Frontends, spare)
 	return struct{}{}, err
 }
 
 // findEntryHost returns the peer that has redirected a connection here, or "" for this host's own clients. A frontend
 // that several hosts claim has no known entry host.
-func (n *router) findEntryHost(inner dpr.FlowKey) (id string) {
-	dialled := n.host.Datapath.OuterTuple(inner).Frontend.Addr()
+func (r *router) findEntryHost(inner dpr.FlowKey) (id string) {
+	dialled := r.parts.Datapath.OuterTuple(inner).Frontend.Addr()
 	isOwnClient := dialled == inner.Frontend.Addr()
 	if isOwnClient {
 		return ""
 	}
-	peers := n.view.Load().cluster.Peers
+	peers := r.view.Load().cluster.Peers
 	for i := range peers {
 		p := &peers[i]
 		// A dead peer keeps its claim while another host has taken over its addresses.

@@ -50,7 +50,7 @@ func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 		"shared addresses": {true, ips(own, ofB, ofC), ips(ofB)},
 	} {
 		n, sockets := new(stub).node(t), &dialledSockets{dialled: ips(own, ofB, ofC)}
-		n.host.system = systemOf(sockets)
+		n.parts.useSystem(sockets)
 		b, c := reports.Member{ID: "b", Frontends: tt.claimed}, reports.Member{ID: "c", Frontends: ips(ofC)}
 		n.wiring.peers = map[string]reports.Member{"b": b, "c": c}
 		n.publish(func(v *view) { v.cluster = &cluster.Output{Peers: []cluster.Peer{{Member: &b}, {Member: &c}}} })
@@ -62,7 +62,7 @@ func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 
 // A server that fails at once, as for lack of a certificate, must not be started again for ever.
 func TestServeFailsWithItsServer(t *testing.T) {
-	n := &Node{listening: t.Context()}
+	n := &Node{sockets: newSocketSet()}
 	require.ErrorContains(t, n.Serve(nil, nil), "nil")
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

@@ -17,48 +17,48 @@ import (
 )
 
 // Status returns the full status, of which [Node.Status] is a summary.
-func (n *router) Status() status.Status {
-	v := n.view.Load()
+func (r *router) Status() status.Status {
+	v := r.view.Load()
 	s := status.Status{
-		ID:          n.cfg.ID,
+		ID:          r.cfg.ID,
 		State:       v.state(),
 		Joining:     v.joining,
 		Drain:       status.Drain{NoNewFlows: v.drain&StopServing != 0, NoRedirects: v.drain&StopRedirecting != 0},
 		Lost:        v.own.Missed(),
-		Datapath:    string(n.host.datapathKind),
+		Datapath:    string(r.parts.datapathKind),
 		Services:    make(map[string]status.ServiceState),
-		Engine:      n.engine.Control().Stats(),
-		Reports:     n.transport.Stats(),
-		Notices:     n.notifier.Stats(),
-		FlowQueries: n.flows.Stats(),
-		Aborted:     n.flows.Aborted(),
+		Engine:      r.engine.Control().Stats(),
+		Reports:     r.transport.Stats(),
+		Notices:     r.notifier.Stats(),
+		FlowQueries: r.flows.Stats(),
+		Aborted:     r.flows.Aborted(),
 	}
 	now := time.Now()
-	if last := n.lag.last.Load(); last != nil {
+	if last := r.lag.last.Load(); last != nil {
 		s.LastBehind = *last
 	}
-	s.DescribeCluster(n.table.Members(now), v.cluster, now)
-	if !n.cfg.NoTakeover {
-		s.NoTakeover = n.standby.WhyUnable(&v.own.Config)
+	s.DescribeCluster(r.table.Members(now), v.cluster, now)
+	if !r.cfg.NoTakeover {
+		s.NoTakeover = r.standby.WhyUnable(&v.own.Config)
 	}
 	s.NoUsablePeer = !v.hasUsablePeer
-	s.SeparateFloating(n.cfg.Addr)
-	describeTargets(&s, &n.current.Load().Config)
-	s.Started = time.Unix(0, int64(n.incarnation))
-	s.Ignored = n.table.IgnoredHosts(time.Now())
+	s.SeparateFloating(r.cfg.Addr)
+	describeTargets(&s, &r.current.Load().Config)
+	s.Started = time.Unix(0, int64(r.incarnation))
+	s.Ignored = r.table.IgnoredHosts(time.Now())
 	s.Settings = status.Settings{
-		Addr:           n.cfg.Addr,
-		ReportPort:     n.cfg.ReportPort,
-		TunnelPort:     n.cfg.TunnelPort,
-		ForwardingMode: n.cfg.ForwardingMode,
-		Gossip:         n.cfg.Transport != nil,
-		MovesAddrs:     n.cfg.MoveAddr != nil,
-		NoTakeover:     n.cfg.NoTakeover,
-		Common:         n.current.Load().listCommon(),
+		Addr:           r.cfg.Addr,
+		ReportPort:     r.cfg.ReportPort,
+		TunnelPort:     r.cfg.TunnelPort,
+		ForwardingMode: r.cfg.ForwardingMode,
+		Gossip:         r.cfg.Transport != nil,
+		MovesAddrs:     r.cfg.MoveAddr != nil,
+		NoTakeover:     r.cfg.NoTakeover,
+		Common:         r.current.Load().listCommon(),
 	}
-	s.Conns = n.usage.count(n.current.Load().Services)
+	s.Conns = r.usage.count(r.current.Load().Services)
 	s.Exclusions = slices.Clone(v.exclusions)
-	s.Paths = n.prober.Results().Describe(v.own, s.Members)
+	s.Paths = r.prober.Results().Describe(v.own, s.Members)
 	for id, paths := range s.Paths {
 		for i := range paths {
 			if paths[i].OK && v.routes[id].mode == dpr.TunnelAndBack { // real handshakes may have overruled the probes
@@ -66,29 +66,29 @@ func (n *router) Status() status.Status {
 			}
 		}
 	}
-	s.Distances = maps.Clone(n.prober.Results().Distances())
-	s.DatapathStats, _ = n.host.Datapath.Stats() // the only error is that the host is closed
-	s.Tables = n.tableUsage(&s.DatapathStats)
-	s.Tunnel = status.Tunnel(n.host.Tunnel.Stats())
+	s.Distances = maps.Clone(r.prober.Results().Distances())
+	s.DatapathStats, _ = r.parts.Datapath.Stats() // the only error is that the host is closed
+	s.Tables = r.tableUsage(&s.DatapathStats)
+	s.Tunnel = status.Tunnel(r.parts.Tunnel.Stats())
 	s.MTU = make(map[string]int)
 	s.RouteMTU = make(map[string]int)
 	for id, w := range v.routes {
 		s.MTU[id] = w.mtu
 		s.RouteMTU[id] = w.configured
 	}
-	for _, service := range n.current.Load().Services {
+	for _, service := range r.current.Load().Services {
 		s.Services[service.Name] = status.ServiceState{
 			Addrs:   slices.Clone(service.Addrs),
 			Backup:  slices.Clone(service.Backup),
 			Direct:  slices.Clone(service.Direct),
-			Conns:   n.usage.served(service.Name),
-			Waiting: n.notifier.Waiting(service.Name),
-			Waits:   n.notifier.Waits(service.Name, time.Minute),
-			DryRun:  n.describeDryRun(&service, s.Members),
-			Healthy: n.monitor.Health(service.Name).Healthy,
+			Conns:   r.usage.served(service.Name),
+			Waiting: r.notifier.Waiting(service.Name),
+			Waits:   r.notifier.Waits(service.Name, time.Minute),
+			DryRun:  r.describeDryRun(&service, s.Members),
+			Healthy: r.monitor.Health(service.Name).Healthy,
 		}
 	}
-	s.NoStandby = s.FindObstacle(n.standby.SharesLink)
+	s.NoStandby = s.FindObstacle(r.standby.SharesLink)
 	return s
 }
 
@@ -109,26 +109,26 @@ func describeTargets(s *status.Status, c *Config) {
 }
 
 // Connections implements [inspect.Router]. On a busy host it takes a tenth of a second.
-func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
-	v := n.view.Load()
-	return n.flows.Connections(v.own, v.cluster.Peers)
+func (r *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
+	v := r.view.Load()
+	return r.flows.Connections(v.own, v.cluster.Peers)
 }
 
 // isReady reports whether a peer is usable. Without services there is nothing to use one for, so it need only be alive.
-func (n *router) isReady() bool {
-	v := n.view.Load()
+func (r *router) isReady() bool {
+	v := r.view.Load()
 	if v.hasUsablePeer {
 		return true
 	}
-	hasServices := len(n.current.Load().Services) > 0
+	hasServices := len(r.current.Load().Services) > 0
 	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
 	return !hasServices && !v.joining && slices.ContainsFunc(v.cluster.Peers, isAlive)
 }
 
 // explainUnready says why no peer is usable, and what to do.
-func (n *router) explainUnready() string {
-	v := n.view.Load()
-	cfg := n.current.Load()
+func (r *router) explainUnready() string {
+	v := r.view.Load()
+	cfg := r.current.Load()
 	const maxListed = 3
 	var excluded []string
 	for _, x := range v.exclusions {
@@ -138,7 +138,7 @@ func (n *router) explainUnready() string {
 	}
 	ports := fmt.Sprintf("UDP port %d, and UDP and TCP port %d", cfg.ReportPort, cfg.TunnelPort)
 	// Several reasons may hold. The most specific comes first.
-	switch got := n.transport.Stats(); {
+	switch got := r.transport.Stats(); {
 	case v.joining:
 		return "the router has only just started, and still listens for its peers"
 	case got.Conflicts > 0:
@@ -162,8 +162,8 @@ func (n *router) explainUnready() string {
 }
 
 // tableUsage returns how full the tables of the engine and of the datapath are.
-func (n *router) tableUsage(stats *datapath.Stats) map[flowcount.Table]flowcount.Usage {
-	usage := n.engine.Control().Usage()
+func (r *router) tableUsage(stats *datapath.Stats) map[flowcount.Table]flowcount.Usage {
+	usage := r.engine.Control().Usage()
 	maps.Copy(usage, stats.Tables)
 	return usage
 }

@@ -68,9 +68,10 @@ func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "at once"} {
 		withPeer(t, func(t *testing.T, n *router, _ *stub) {
-			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
-			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, dprtest.Listen(netip.AddrPort{})
-			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.cfg.keyring, Listener: h.Listener, Known: n.isKnownPeer, Handler: http.NewServeMux()})
+			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.parts, false
+			h.useSystem(k)
+			h.Device, h.Tunnel, h.Reports, h.Listener = q, q, nil, dprtest.Listen(netip.AddrPort{})
+			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.cfg.keyring, Listener: h.Listener, Dial: h.Dial, Known: n.isKnownPeer, Handler: http.NewServeMux()})
 			n.transport, h.Listener = new(noReports), nil
 			h.workers = append(h.workers, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
@@ -218,7 +219,8 @@ func (f *failingSystem) Apply(datapath.State) error { return f.call("apply") }
 func TestKernelErrorsAreReported(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		k, cfg, old := new(failingSystem), n.cfg, n.current.Load()
-		n.host.system, cfg.Services = systemOf(k), []Service{{Name: "mail", Port: 25}}
+		n.parts.useSystem(k)
+		cfg.Services = []Service{{Name: "mail", Port: 25}}
 		for _, step := range []string{"check", "foreign", "apply"} {
 			*k = failingSystem{failing: step}
 			require.ErrorContains(t, n.Reconfigure(cfg), step+" failed")
@@ -257,9 +259,9 @@ func TestDefaultsOfAHost(t *testing.T) {
 	cfg.Peers = nil
 	require.NoError(t, cfg.Validate())
 	n := new(stub).nodeWith(t, cfg)
-	n.host.Reports = nil
+	n.parts.Reports = nil
 	require.Equal(t, 10*time.Second, cfg.gracePeriod())
-	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
+	require.NoError(t, n.parts.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg
 	require.NoError(t, n.Reconfigure(cfg), "and its own targets")
 	cfg.Transport, cfg.Peers = nil, smallConfig().Peers

@@ -52,11 +52,11 @@ func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (r
 // source, and peers would never take over from a host that they cannot reach.
 type reportSocket struct {
 	reports.PacketConn
-	n *router
+	router *router
 }
 
 func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	if s.n.view.Load().own.IsLost(s.n.cfg.Addr) {
+	if s.router.view.Load().own.IsLost(s.router.cfg.Addr) {
 		return 0, syscall.EADDRNOTAVAIL
 	}
 	return s.PacketConn.WriteToUDPAddrPort(b, to)
@@ -104,13 +104,13 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 }
 
 // followPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
-func (n *router) followPeerNames(ctx context.Context) (err error) {
+func (r *router) followPeerNames(ctx context.Context) (err error) {
 	for ctx.Err() == nil && err == nil {
-		n.current.Load().resolvePeerNames(ctx, resolve.Interval)
-		n.locked(func() {
-			s := n.current.Load()
+		r.current.Load().resolvePeerNames(ctx, resolve.Interval)
+		r.locked(func() {
+			s := r.current.Load()
 			s.resolver.Retain(s.peerNames())
-			err = n.setTargets(s)
+			err = r.setTargets(s)
 		})
 		cadence.Sleep(ctx, resolve.Interval)
 	}
@@ -118,11 +118,11 @@ func (n *router) followPeerNames(ctx context.Context) (err error) {
 }
 
 // setTargets tells the transport where reports go, or through which hosts it finds the others. The caller holds mu.
-func (n *router) setTargets(s *setup) error {
-	if g, ok := n.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
+func (r *router) setTargets(s *setup) error {
+	if g, ok := r.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
 		return g.SetSeeds(s.Peers)
 	}
-	if b, ok := n.transport.(*reports.Broadcaster); ok && s.Transport == nil {
+	if b, ok := r.transport.(*reports.Broadcaster); ok && s.Transport == nil {
 		return b.SetTargets(s.reportTargets())
 	}
 	return nil

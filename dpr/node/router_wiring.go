@@ -111,7 +111,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	if isUpToDate {
 		return peersErr
 	}
-	if err := w.host.Datapath.Apply(next); err != nil {
+	if err := w.parts.Datapath.Apply(next); err != nil {
 		w.failed = true
 		return errors.Join(peersErr, err)
 	}
@@ -199,7 +199,7 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	if isHostSame && maps.Equal(w.dead, dead) && maps.EqualFunc(w.reported, reported, sameWiring) {
 		return nil, nil
 	}
-	peers, err := v.own.FilterPeers(w.host.Network, reported, s.Logger)
+	peers, err := v.own.FilterPeers(w.parts.Network, reported, s.Logger)
 	if err != nil {
 		return nil, err
 	}
@@ -234,7 +234,7 @@ func (w *wiring) applyPeers(s *setup, v *view) error {
 	routers := all[:routerCount]
 	w.prober.SetPeers(v.own, s.keyring.Signers(), routers, w.peers)
 	w.notifier.SetPeers(routers)
-	if err := w.host.Tunnel.SetPeers(routers); err != nil {
+	if err := w.parts.Tunnel.SetPeers(routers); err != nil {
 		return fmt.Errorf("tunnels to peers: %w", err)
 	}
 	return nil
@@ -359,7 +359,7 @@ func (w *wiring) measureRoutes() map[string]route {
 
 // routeMTU returns the MTU of the route to an address, in bytes. Only probes find out whether the path is narrower.
 func (w *wiring) routeMTU(to netip.Addr) int {
-	if mtu := w.host.Network.RouteMTU(to); mtu >= minPathMTU {
+	if mtu := w.parts.Network.RouteMTU(to); mtu >= minPathMTU {
 		return mtu
 	}
 	return ethernetMTU // There is no usable route, so the value does not matter.

@@ -87,8 +87,9 @@ func (s *stub) node(t *testing.T) *router { return s.nodeWith(t, smallConfig()) 
 
 func (s *stub) nodeWith(t *testing.T, cfg Config) *router {
 	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1<<14
-	n, err := assembleRouter(cfg, Parts{
-		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+	n, err := assembleRouter(cfg, routerParts{Parts: platform.Parts{
+		Datapath: s, Network: s,
+		Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: cmp.Or[net.Listener](s.listener, new(net.TCPListener)),
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if s.dial == nil {
@@ -96,7 +97,7 @@ func (s *stub) nodeWith(t *testing.T, cfg Config) *router {
 			}
 			return s.dial(ctx, to)
 		},
-	})
+	}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })
 	return n
@@ -237,13 +238,13 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 			require.ErrorContains(t, n.applySetup(next), want)
 		}
 		first := n.current.Load()
-		n.host.Tunnel = keylessTunnel{}
+		n.parts.Tunnel = keylessTunnel{}
 		require.ErrorIs(t, n.initParts(first), errors.ErrUnsupported)
-		n.host.Tunnel = stubTunnel{}
+		n.parts.Tunnel = stubTunnel{}
 		first.Weight = new(-1)
 		require.ErrorContains(t, n.initParts(first), "Weight")
 		first.Services[0].Name = "unknown"
-		n.host.system = systemOf(countingKernel{sockets: flowcount.SocketCounts{Live: new(atomic.Int32)}})
+		n.parts.useSystem(countingKernel{sockets: flowcount.SocketCounts{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.initParts(first), "no service")
 		n.updatePickers(time.Now())
 		require.Regexp(t, "cannot balance.*no service", s.logged())

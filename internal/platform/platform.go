@@ -54,9 +54,9 @@ type Parts struct {
 	Listener net.Listener
 	// Dial connects to a peer's Listener.
 	Dial func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
-	// Datapath forwards the packets. Optional.
+	// Datapath forwards the packets. Without one, the engine does all the work.
 	Datapath datapath.Datapath
-	// Network knows addresses, routes and neighbours. Optional.
+	// Network knows addresses, routes and neighbours. It is needed only with a Datapath.
 	Network network.Stack
 	// Pinned says that the connections that peers have redirected here survive the router.
 	Pinned bool
