@@ -37,7 +37,7 @@ func (e *Engine) serviceStateOf(service string) *serviceState {
 	return e.stateByName[service]
 }
 
-// OpenFlows (not promised) returns the number of the service's flows that were redirected to the host, are still open
+// OpenFlows returns the number of the service's flows that were redirected to the host, are still open
 // and are in the table; 0 if the host is not a peer.
 func (e control) OpenFlows(host, service string) int {
 	e.mu.Lock()
@@ -94,7 +94,7 @@ func (e *Engine) liveFollowsTable() bool { return !e.cfg.QueryPeers }
 
 type hostService struct{ host, service string }
 
-// SetSocketCounts (not promised) tells the engine where this host's own connections of a TCP service are counted, so
+// SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so
 // that ServingGauge is right.
 func (e control) SetSocketCounts(service string, s flowcount.SocketCounts) error {
 	for _, have := range e.view.Load().services {
@@ -106,7 +106,7 @@ func (e control) SetSocketCounts(service string, s flowcount.SocketCounts) error
 	return fmt.Errorf("dpr: there is no service %q", service)
 }
 
-// ServingGauge (not promised) returns the number of open connections of the service that this host serves. Point
+// ServingGauge returns the number of open connections of the service that this host serves. Point
 // lb.Host.Live of this host to it. The engine updates it before each choice, in RefreshCounts and in Tick. It is zero
 // if there is no such service.
 //
@@ -221,11 +221,11 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 
 func (r *recentRise) lowOf(step int64) *atomic.Int32 { return &r.lows[step%int64(len(r.lows))] }
 
-// OnCountChange (not promised) makes the engine call f once, when a flow in its table that this host serves next begins
+// OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins
 // or ends. f runs on the packet path, and must neither block nor call the engine. Nil withdraws it.
 func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
-// Usage (not promised) returns how full the engine's tables are, in a new map. Flows that may be evicted do not count.
+// Usage returns how full the engine's tables are, in a new map. Flows that may be evicted do not count.
 func (e control) Usage() map[flowcount.Table]flowcount.Usage {
 	lasting := e.table.Len()
 	for _, class := range e.evictionOrder() {

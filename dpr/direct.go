@@ -18,7 +18,7 @@ func (c *balancer) listsAsDirect(client netip.Addr) bool {
 	return slices.ContainsFunc(c.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
 }
 
-// ListsAsDirect (not promised) reports whether a service lists a client as direct.
+// ListsAsDirect reports whether a service lists a client as direct.
 func (e control) ListsAsDirect(name string, client netip.Addr) bool {
 	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
 		return s != nil && s.Name == name && s.currentBalancer().listsAsDirect(client)

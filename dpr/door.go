@@ -35,7 +35,7 @@ type Steering = steering
 // A control has the methods of an engine that only package node and its datapaths need.
 // All methods may be called from several goroutines at once.
 type control struct {
-	// Engine (not promised) is the engine that is controlled.
+	// Engine is the engine that is controlled.
 	*Engine
 }
 
@@ -44,12 +44,12 @@ func (e *Engine) Control() Control { return Control{e} }
 
 // The options are the settings of an engine that only package node and its datapaths need.
 type options struct {
-	// QueryPeers (not promised) makes the engine query peers about redirected flows that have been idle: see
+	// QueryPeers makes the engine query peers about redirected flows that have been idle: see
 	// Control.TakeQueries and Control.SetSocketState. Leave it off if nobody sends the queries.
 	QueryPeers bool
-	// Offload (not promised) forwards flows outside of the engine. Optional.
+	// Offload forwards flows outside of the engine. Optional.
 	Offload Offload
-	// Steering (not promised) brings packets to an engine without an Offload. Without it, all packets come.
+	// Steering brings packets to an engine without an Offload. Without it, all packets come.
 	Steering Steering
 }
 
@@ -58,89 +58,89 @@ func NewWithOptions(cfg Config, opts Options) (*Engine, error) { return newEngin
 
 // A flowInfo is all that the engine knows about a Flow.
 type flowInfo struct {
-	// Service (not promised) is the service's name.
+	// Service is the service's name.
 	Service string
-	// Proto (not promised) is the service's protocol.
+	// Proto is the service's protocol.
 	Proto Proto
-	// FlowKey (not promised) is the tuple that the client sees.
+	// FlowKey is the tuple that the client sees.
 	FlowKey
-	// Inner (not promised) is the tuple that the server sees, if this host knows it; otherwise it is zero.
+	// Inner is the tuple that the server sees, if this host knows it; otherwise it is zero.
 	Inner FlowKey
-	// State (not promised) is how far the flow has come.
+	// State is how far the flow has come.
 	State flowstate.State
-	// Peer (not promised) is the host that serves it; empty for this host.
+	// Peer is the host that serves it; empty for this host.
 	Peer string
-	// PeerGone (not promised) means that the host that served the flow is no longer a peer, so the flow's next packet
+	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next packet
 	// gets a reset.
 	PeerGone bool
-	// Idle (not promised) is the time since the last packet.
+	// Idle is the time since the last packet.
 	Idle time.Duration
-	// SeenReply (not promised) says that this host serves the UDP flow and that this router has seen a reply.
+	// SeenReply says that this host serves the UDP flow and that this router has seen a reply.
 	SeenReply bool
-	// Unreplied (not promised) says that this host serves the UDP flow and that no router has seen a reply.
+	// Unreplied says that this host serves the UDP flow and that no router has seen a reply.
 	Unreplied bool
-	// ClientIdle (not promised) is the time since the client's last datagram, if this host serves the UDP flow.
+	// ClientIdle is the time since the client's last datagram, if this host serves the UDP flow.
 	ClientIdle time.Duration
-	// Started (not promised) is when its first packet came here, to within about a second. Only a node with the BPF
+	// Started is when its first packet came here, to within about a second. Only a node with the BPF
 	// datapath knows that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
 }
 
 // A flowQuery asks the peer that serves a TCP flow for the state of its socket.
 type flowQuery struct {
-	// FlowKey (not promised) is the tuple that the client sees.
+	// FlowKey is the tuple that the client sees.
 	FlowKey
-	// Peer (not promised) serves the flow.
+	// Peer serves the flow.
 	Peer PeerID
-	// Generation (not promised) is FlowRecord.Generation, if the flow is offloaded.
+	// Generation is FlowRecord.Generation, if the flow is offloaded.
 	Generation uint32
 }
 
 // A flowRecord describes a flow to an Offload or a Steering.
 type flowRecord struct {
-	// FlowKey (not promised) has the outer tuple, which the client sees.
+	// FlowKey has the outer tuple, which the client sees.
 	FlowKey
-	// Inner (not promised) has the ends that the server sees. Only the serving host knows them.
+	// Inner has the ends that the server sees. Only the serving host knows them.
 	Inner FlowKey
-	// Service (not promised) is the service's name.
+	// Service is the service's name.
 	Service string
-	// Proto (not promised) is the service's protocol.
+	// Proto is the service's protocol.
 	Proto Proto
-	// Peer (not promised) serves the flow, and may be ThisHost.
+	// Peer serves the flow, and may be ThisHost.
 	Peer PeerID
-	// ISN (not promised) is the sequence number of the client's latest SYN.
+	// ISN is the sequence number of the client's latest SYN.
 	ISN uint32
-	// ResetEarlier (not promised) says that the client has reset an earlier connection on the same ports since that SYN,
+	// ResetEarlier says that the client has reset an earlier connection on the same ports since that SYN,
 	// or that a relayed reply will make it do so.
 	ResetEarlier bool
-	// State (not promised) is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
+	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
 	State flowstate.State
-	// Age (not promised) is the time since the flow entered its state, to the second.
+	// Age is the time since the flow entered its state, to the second.
 	Age time.Duration
-	// Idle (not promised) is the time since its last packet, to the second.
+	// Idle is the time since its last packet, to the second.
 	Idle time.Duration
-	// Generation (not promised) distinguishes the flow from later ones on the same ports.
+	// Generation distinguishes the flow from later ones on the same ports.
 	Generation uint32
-	// Relayed (not promised) says that the flow's packets take the tunnel, and its replies come back through it. Until its
+	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
 	Relayed bool
-	// SeenReply (not promised) says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
+	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
 	// UDP flow.
 	SeenReply bool
-	// Unreplied (not promised) is that of FlowInfo, on the serving host.
+	// Unreplied is that of FlowInfo, on the serving host.
 	Unreplied bool
-	// ClientIdle (not promised) is that of FlowInfo.
+	// ClientIdle is that of FlowInfo.
 	ClientIdle time.Duration
-	// IsFirstNews (not promised) says that a peer lists the flow in its first sync with a router that has inherited no
+	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no
 	// flows.
 	IsFirstNews bool
-	// Former (not promised) is the record, as Find has filled it in, whose place the flow takes. It is nil for a new flow.
+	// Former is the record, as Find has filled it in, whose place the flow takes. It is nil for a new flow.
 	Former *FlowRecord
-	// QUIC (not promised) says that the engine must see a packet with each connection ID of the flow.
+	// QUIC says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
-	// IDLen (not promised) is the length of these IDs in bytes, or 0 while that is unknown.
+	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
 	IDLen uint8
-	// Path (not promised) is the flow's index in flowcount.Counters.Completed.
+	// Path is the flow's index in flowcount.Counters.Completed.
 	Path uint8
 }
 
@@ -152,7 +152,7 @@ type flowRecord struct {
 // All methods may be called from several goroutines at once, and must not call the engine. Counters is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type offload interface {
-	// Install (not promised) starts to forward a flow to f.Peer, including its first packet, which goes back to the
+	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the
 	// device that it came from. If a flow with the same key exists, the new one goes to the same host: Install then
 	// changes f.Peer. known says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of
 	// room or of a path to the peer, it is served here.
@@ -161,21 +161,21 @@ type offload interface {
 	// found no flow in between would go to this host's stack, which would reset the client.
 	// If Install fails, the caller has to delete f.Former.
 	Install(f *FlowRecord) (known, ok bool)
-	// Find (not promised) reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
+	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
 	// State, Idle, ISN, ResetEarlier, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
-	// SetRelayed (not promised) sets Relayed for a flow whose handshake is not complete.
+	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
-	// FindReply (not promised) reports whether this host's server has replied to a UDP flow, or to a TCP flow whose
+	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose
 	// handshake is not complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
 	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
-	// Flows (not promised) iterates over the flows, in no order. One that comes or goes meanwhile may be
+	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.
 	Flows() iter.Seq[FlowRecord]
-	// Delete (not promised) removes a flow, unless it has moved to another host or a new one has begun on its ports.
+	// Delete removes a flow, unless it has moved to another host or a new one has begun on its ports.
 	Delete(f *FlowRecord)
-	// Counters (not promised) returns the counters of a service's flows that the host serves. An empty
+	// Counters returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,
 	// others may get the counters.
 	Counters(host, service string) *flowcount.Counters
@@ -188,25 +188,25 @@ type offload interface {
 // All methods may be called from several goroutines at once, and must not call the engine. Renew and Release are called
 // under a lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type steering interface {
-	// Claim (not promised) makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
+	// Claim makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
 	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
 	// it has worked; if not, nothing is claimed.
 	Claim(f FlowRecord) bool
-	// Update (not promised) records for the next engine that Relayed has changed for a claimed flow.
+	// Update records for the next engine that Relayed has changed for a claimed flow.
 	Update(f FlowRecord)
-	// Renew (not promised) records for the next engine that the timeout of a claimed UDP flow has begun anew.
+	// Renew records for the next engine that the timeout of a claimed UDP flow has begun anew.
 	Renew(outer FlowKey, state flowstate.State)
-	// Release (not promised) undoes Claim.
+	// Release undoes Claim.
 	Release(f FlowRecord)
-	// HasConnection (not promised) reports whether this host has a TCP connection with the key. timeWait says whether one
+	// HasConnection reports whether this host has a TCP connection with the key. timeWait says whether one
 	// in TIME_WAIT counts.
 	HasConnection(inner FlowKey, timeWait bool) bool
-	// HasListener (not promised) reports whether a socket of this host would get a SYN with the key, or whether that is
+	// HasListener reports whether a socket of this host would get a SYN with the key, or whether that is
 	// unknown.
 	HasListener(inner FlowKey) bool
-	// SocketStates (not promised) returns the states of this host's TCP connections.
+	// SocketStates returns the states of this host's TCP connections.
 	SocketStates(inner []FlowKey) ([]flowstate.SocketState, error)
-	// ShouldHold (not promised) reports whether the packets of an unknown TCP flow are to be dropped for now, since it
+	// ShouldHold reports whether the packets of an unknown TCP flow are to be dropped for now, since it
 	// may yet become known. redirected says that a peer has sent the packet here.
 	ShouldHold(outer FlowKey, redirected bool) bool
 }

@@ -41,7 +41,7 @@ func (e *Engine) Flows() iter.Seq[Flow] {
 	}
 }
 
-// DescribeFlows (not promised) is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
+// DescribeFlows is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
 func (e control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.

@@ -168,7 +168,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]flowstate.SocketState, e
 	return e.cfg.Steering.SocketStates(inner)
 }
 
-// SocketStates (not promised) sets states[i] to the state of the connection flows[i], which a peer has redirected here.
+// SocketStates sets states[i] to the state of the connection flows[i], which a peer has redirected here.
 func (e control) SocketStates(flows []FlowKey, states []flowstate.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
@@ -220,7 +220,7 @@ func (e *Engine) enqueueQuery(p *peer, now time.Duration, q FlowQuery) {
 	e.queries.remote = append(e.queries.remote, q)
 }
 
-// TakeQueries (not promised) appends the queries that are new since the last call to list, and returns it: at most 4096
+// TakeQueries appends the queries that are new since the last call to list, and returns it: at most 4096
 // after each Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
 func (e control) TakeQueries(list []FlowQuery) []FlowQuery {
 	e.queries.mu.Lock()
@@ -230,10 +230,10 @@ func (e control) TakeQueries(list []FlowQuery) []FlowQuery {
 	return list
 }
 
-// UrgentQueries (not promised) is signalled when a client waits for the response to one of the queries.
+// UrgentQueries is signalled when a client waits for the response to one of the queries.
 func (e control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 
-// RedirectedFlows (not promised) iterates over a query for each connection that a peer serves, as far as this host
+// RedirectedFlows iterates over a query for each connection that a peer serves, as far as this host
 // knows. It leaves out new ones, whose SYN may still be on its way.
 func (e control) RedirectedFlows() iter.Seq[FlowQuery] {
 	hasSocket := func(s flowstate.State) bool { return isOpen(s) || s == flowstate.Closing }
@@ -258,7 +258,7 @@ func (e control) RedirectedFlows() iter.Seq[FlowQuery] {
 	}
 }
 
-// SetSocketState (not promised) gives the engine a peer's response to a query. It changes nothing if the flow is
+// SetSocketState gives the engine a peer's response to a query. It changes nothing if the flow is
 // unknown or belongs to another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its
 // packets still go to the peer. A packet that opens or continues a connection brings the flow back, since it may have
 // been on its way when the peer responded.

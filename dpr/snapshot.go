@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// SetSnapshot (not promised) is the part of Update that gives a policy a snapshot, which was made at now. Flows for a
+// SetSnapshot is the part of Update that gives a policy a snapshot, which was made at now. Flows for a
 // host that is not a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot.
 //
 // The constraints say what a snapshot cannot, and take effect together with it. If they are nil, the last ones stay. The
@@ -144,7 +144,7 @@ func (v *view) refreshBalancers() {
 	}
 }
 
-// Hash (not promised) returns what policies see of a flow. It is the same on all hosts that have the same
+// Hash returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
 func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src := key.Client.Addr().As16()

@@ -137,7 +137,7 @@ func (e *Engine) Counters() map[string]uint64 {
 	return c
 }
 
-// Stats (not promised) is Engine.Counters with all details.
+// Stats is Engine.Counters with all details.
 func (e control) Stats() flowcount.Stats {
 	s := flowcount.Stats{
 		Verdicts:     make(map[string]uint64, numVerdicts),
@@ -169,7 +169,7 @@ func (e control) Stats() flowcount.Stats {
 	return s
 }
 
-// ServiceStats (not promised) returns one service's part of Stats, and costs far less.
+// ServiceStats returns one service's part of Stats, and costs far less.
 func (e control) ServiceStats(service string) flowcount.ServiceStats {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {

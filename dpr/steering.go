@@ -56,7 +56,7 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) FlowRecord
 	return f
 }
 
-// ClaimAll (not promised) claims all flows again, after the kernel has lost them.
+// ClaimAll claims all flows again, after the kernel has lost them.
 func (e control) ClaimAll() {
 	for seen := range e.table.All() {
 		if flowstate.State(seen.Class()) == flowstate.Fragment || !e.isClaimed(&seen) {

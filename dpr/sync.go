@@ -12,7 +12,7 @@ import (
 // This file adds the flows that have begun without this engine, and has the only rule for whose record wins if there
 // are two, whichever store has the flow.
 
-// AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
+// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
 // Relayed if the flow is translated. Of a UDP flow, also set Idle and Unreplied, and if a peer serves it,
 // ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if

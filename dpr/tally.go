@@ -75,7 +75,7 @@ func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
 	return 0
 }
 
-// CompletedHandshakes (not promised) returns how many handshakes at a frontend a peer has completed without help. The
+// CompletedHandshakes returns how many handshakes at a frontend a peer has completed without help. The
 // count may wrap.
 func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
@@ -101,7 +101,7 @@ func (t *pathTally) take(allCompleted uint32) evidence.Tally {
 	}
 }
 
-// TakeTallies (not promised) returns what has happened on the paths since the last call. It leaves out the idle ones.
+// TakeTallies returns what has happened on the paths since the last call. It leaves out the idle ones.
 func (e control) TakeTallies() map[evidence.PathKey]evidence.Tally {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -148,7 +148,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 	return v.templateKey(&key), r, r.isPersistent()
 }
 
-// FindTemplate (not promised) returns the host that the client of a flow is bound to, if the flow was dialled here.
+// FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
 func (e control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
@@ -164,7 +164,7 @@ func (e control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate
 	return host, false
 }
 
-// RenewTemplate (not promised) says that a flow is open; host serves it, or this one if that is empty. A client without
+// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without
 // a template is bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
 func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
@@ -180,7 +180,7 @@ func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	}
 }
 
-// MergeTemplate (not promised) adds a template that another host has sent, if its service is persistent here, its
+// MergeTemplate adds a template that another host has sent, if its service is persistent here, its
 // frontend is known, it is not long overdue and there is room. Of two for one client, a provisional one gives way, and
 // otherwise the one that was used earlier.
 func (e control) MergeTemplate(t *choice.Template, now time.Time) {
@@ -220,7 +220,7 @@ func (e control) MergeTemplate(t *choice.Template, now time.Time) {
 	}
 }
 
-// Templates (not promised) iterates over the templates of all services, in no order. No lock is held meanwhile.
+// Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
 func (e control) Templates(now time.Time) iter.Seq[choice.Template] {
 	return func(yield func(choice.Template) bool) {
 		for entry := range e.templates.all() {
@@ -245,7 +245,7 @@ func (e control) Templates(now time.Time) iter.Seq[choice.Template] {
 	}
 }
 
-// ExpireTemplates (not promised) removes the templates that had been idle for their service's persistence at a time.
+// ExpireTemplates removes the templates that had been idle for their service's persistence at a time.
 // All flows that were open then must have been passed to RenewTemplate.
 func (e control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {

@@ -100,7 +100,7 @@ func (v *view) isServerFailing(f *FlowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }
 
-// ReleaseFlow (not promised) stops counting a UDP session that this host serves, until its next datagram.
+// ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
 func (e control) ReleaseFlow(tuple FlowKey) {
 	v := e.view.Load()
 	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
@@ -111,7 +111,7 @@ func (e control) ReleaseFlow(tuple FlowKey) {
 	}
 }
 
-// UnbindFlow (not promised) forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
+// UnbindFlow forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
 func (e control) UnbindFlow(tuple FlowKey, host PeerID) {
 	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
 		e.store.Delete(&f)
