@@ -23,9 +23,13 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 		}
 	}
 	for _, server := range w.hosts {
-		switch lost := flows & server.served; {
-		case lost == 0, !reaches(entry, server):
-		case w.mayReset(entry, server), lost&^splitFlows == 0:
+		lost := flows & server.served
+		if lost == 0 || !reaches(entry, server) {
+			continue
+		}
+		wereOpenedByRival := lost&^splitFlows == 0
+		switch {
+		case w.mayReset(entry, server), wereOpenedByRival:
 			w.counts[resetsWithinLimits] += lost.size()
 		default:
 			w.failf("%s resets the flows %#x because %s, but %s serves them", entry.id, uint64(lost), why, server.id)
@@ -37,13 +41,19 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 // mayReset lists the exceptions that docs/FAULTS.md has under "Limits" and "Rare coincidences".
 func (w *world) mayReset(entry, server *host) bool {
 	r := entry.router
-	// It could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
-	declaredDead := server.declaredDead != never && (r.table[server.n].report == nil || r.table[server.n].received <= server.declaredDead+lateAfter)
+	last := &r.table[server.n]
+
+	// The server could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
+	hasReportedSince := last.report != nil && last.received > server.declaredDead+lateAfter
+	countsAsDead := server.declaredDead != never && !hasReportedSince
+
 	// A router that starts without pinned state knows only the hosts whose reports get through.
-	unknown := !entry.kernel.verified.has(server.n) && r.out.Peer(server.id) == nil && max(entry.lastFault, server.lastFault) >= r.started
-	// It reports, but has not synced for GracePeriod, or has not reported for an hour.
-	failed := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.gracePeriod
-	return declaredDead || unknown || failed || w.duration(w.now-r.table[server.n].received) >= time.Hour
+	isUnknown := !entry.kernel.verified.has(server.n) && r.out.Peer(server.id) == nil
+	isHiddenByFault := isUnknown && max(entry.lastFault, server.lastFault) >= r.started
+
+	failsToSync := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.gracePeriod
+	isLongSilent := w.duration(w.now-last.received) >= time.Hour
+	return countsAsDead || isHiddenByFault || failsToSync || isLongSilent
 }
 
 // abortFlows ends the flows that a host serves at the address of an owner that is gone. No host that it has been
@@ -55,7 +65,8 @@ func (w *world) abortFlows(server, owner *host) {
 	}
 	w.counts[flowsAborted] += flows.size()
 	entry := w.entryOf(owner)
-	if entry != nil && entry.repliesFor(owner) && entry.kernel.known&flows != 0 && owner.retired == never {
+	areForwarded := entry != nil && entry.repliesFor(owner) && entry.kernel.known&flows != 0
+	if areForwarded && owner.retired == never {
 		heardFor := w.now - max(entry.lastFault, server.lastFault)
 		if entry != owner { // a report must have had the time to name the takeover
 			heardFor = min(heardFor, w.now-entry.router.takeoversChanged+period)
@@ -74,32 +85,59 @@ func (w *world) checkPeerStates(h *host, before *cluster.Output) {
 		if p.State < cluster.Dead && p.Takeover.Phase != cluster.Inherited {
 			continue
 		}
-		peer, was := w.hosts[numberOf(p.ID)], before.Peer(p.ID)
-		// A router without pinned state may have come and gone while the judge was frozen. Its flows are gone, too.
-		missedRun := peer.router == nil && !peer.pinned && peer.lastRan <= h.lastFault && h.lastFault >= w.now-3*period
+		peer := w.hosts[numberOf(p.ID)]
+		was := before.Peer(p.ID)
+		isUnchanged := was != nil && was.State == p.State
 		switch {
 		case p.Takeover.Phase == cluster.Inherited && was == nil:
 			w.counts[takeoversInherited]++
-		case p.State < cluster.Dead, was != nil && was.State == p.State:
+		case p.State < cluster.Dead, isUnchanged:
 			continue
-		case p.State == cluster.Left && peer.retired != never:
-			w.counts[retirements]++
-		case p.State == cluster.Left && (peer.declaredDead == never && was != nil && peer.lastLongGap == never || w.now < w.takeoverLimit):
-			w.failf("%s says that %s has left", h.id, p.ID)
 		case p.State == cluster.Left:
-			w.counts[expiries]++
-		case !missedRun && (peer.lastLongGap == never || peer.lastLongGap < w.now-3*period && peer.declaredDead == never):
-			w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, p.ID)
-		case was != nil && !w.mayDeclareDead(h, peer):
-			w.failf("%s says that %s is dead, but has no quorum", h.id, p.ID)
+			w.checkLeaving(h, peer, was != nil)
 		default:
-			w.counts[deaths]++
-			if was != nil && w.now-peer.lastRan > w.deadAfter*3/4 {
-				h.kernel.confirmedDead |= only(peer.n)
-			}
+			w.checkDeath(h, peer, was != nil)
 		}
 		if p.State >= cluster.Dead {
 			peer.declaredDead = w.now
+		}
+	}
+}
+
+// checkLeaving requires that a peer which has left in the eyes of a host was retired, or has been dead for the
+// TakeoverLimit. A host that did not know the peer before has only adopted the verdict of another.
+func (w *world) checkLeaving(h, peer *host, wasKnown bool) {
+	wasAlwaysInReach := wasKnown && peer.declaredDead == never && peer.lastLongGap == never
+	isTooEarly := w.now < w.takeoverLimit
+	switch {
+	case peer.retired != never:
+		w.counts[retirements]++
+	case wasAlwaysInReach, isTooEarly:
+		w.failf("%s says that %s has left", h.id, peer.id)
+	default:
+		w.counts[expiries]++
+	}
+}
+
+// checkDeath requires that a peer which is dead in the eyes of a host was out of reach for long. If the host knew the
+// peer before, it also needs a quorum.
+func (w *world) checkDeath(h, peer *host, wasKnown bool) {
+	lately := w.now - 3*period
+	isGapOutdated := peer.lastLongGap < lately && peer.declaredDead == never
+	wasOutOfReach := peer.lastLongGap != never && !isGapOutdated
+
+	// A router without pinned state may have come and gone while the judge was frozen. Its flows are gone, too.
+	hasLeftNothing := peer.router == nil && !peer.pinned
+	mayHaveMissedRun := hasLeftNothing && peer.lastRan <= h.lastFault && h.lastFault >= lately
+	switch {
+	case !wasOutOfReach && !mayHaveMissedRun:
+		w.failf("%s says that %s is dead, but that was not out of reach for long", h.id, peer.id)
+	case wasKnown && !w.mayDeclareDead(h, peer):
+		w.failf("%s says that %s is dead, but has no quorum", h.id, peer.id)
+	default:
+		w.counts[deaths]++
+		if wasKnown && w.now-peer.lastRan > w.deadAfter*3/4 {
+			h.kernel.confirmedDead |= only(peer.n)
 		}
 	}
 }
@@ -146,7 +184,9 @@ func (w *world) mayDeclareDead(h, judged *host) bool {
 			absent++
 		}
 	}
-	return judged.declaredDead != never || present > absent || absent == 1 && w.now-h.lastPlugged <= 10*period
+	adoptsVerdict := judged.declaredDead != never
+	gatewayBreaksTie := absent == 1 && w.now-h.lastPlugged <= 10*period
+	return present > absent || adoptsVerdict || gatewayBreaksTie
 }
 
 // A finalState is what has become of a host when the faults have ended.
@@ -166,10 +206,11 @@ func (w *world) finalStateOf(h *host) finalState {
 		})
 	}
 	met := slices.ContainsFunc(w.hosts, func(o *host) bool { return o.runs() && o.kernel.verified.has(h.n) })
+	isForgotten := !met && !known(func(*cluster.Peer) bool { return true })
 	switch {
 	case h.runs():
 		return running
-	case h.retired >= h.lastRan, !met && !known(func(*cluster.Peer) bool { return true }):
+	case h.retired >= h.lastRan, isForgotten:
 		return retired
 	case h.stranger:
 		return displaced
@@ -231,14 +272,21 @@ func (w *world) findViolation(quorum bool) violation {
 				dissenting |= only(h.n)
 			}
 		}
-		who, taken := only(owner.n), fate == dead && willing
+		who := only(owner.n)
+		taken := fate == dead && willing
+		lacksStandby := taken && standbys == 0
+		hasNeedlessStandby := !taken && standbys != 0
+		hasToldItsFate := fate == running || owner.retired >= owner.lastRan
+		mustAllAgree := quorum || hasToldItsFate
+		if lacksStandby && w.suspectsOwnLink(owner) {
+			continue
+		}
 		switch {
-		case standbys == 0 && taken && w.suspectsOwnLink(owner):
-		case standbys.size() > 1, standbys != 0 && !taken, standbys == 0 && taken && quorum:
+		case standbys.size() > 1, hasNeedlessStandby, lacksStandby && quorum:
 			return violation{"the address of %v is taken over by %v", who, standbys}
-		case dissenting != 0 && (quorum || fate == running || owner.retired >= owner.lastRan):
+		case dissenting != 0 && mustAllAgree:
 			return violation{"what has become of %v is not known to %v", who, dissenting}
-		case !quorum:
+		case !quorum: // The hosts may still wait, so the rest need not hold.
 		case standbys != proxying:
 			return violation{"the address of %v is not proxied by %v", who, standbys}
 		case fate == running && owner.router.held != 0:
