@@ -4,7 +4,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/queuerule"
+	"github.com/carom-dpr/carom/internal/util/loadrule"
 )
 
 // IsFartherThan reports whether the host's Price is clearly higher than another's, which means by more than a quarter.
@@ -33,9 +33,9 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 	// Averages alone would swing. The present queue decides, so spillover ends as soon as that is gone.
 	load := h.presentLoad()
 	expected := h.arrivalsIn(peer.MeanWait)
-	tolerable := max(queuerule.Limit(expected), expected+h.arrivalsIn(price))
+	tolerable := max(loadrule.QueueLimit(expected), expected+h.arrivalsIn(price))
 	untilWorthwhile := tolerable + 1 - load.Waiting
-	untilRelief := queuerule.RoomBeforeRelief(load, peer.presentLoad())
+	untilRelief := loadrule.RoomBeforeRelief(load, peer.presentLoad())
 	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))
 }
 
@@ -46,10 +46,10 @@ func (h *Host) arrivalsIn(d time.Duration) int64 {
 
 // presentLoad returns the host's counts. A peer that pushes no counts is taken to have its mean queue, and behind that
 // the connections that were redirected to it since its report.
-func (h *Host) presentLoad() queuerule.Load {
+func (h *Host) presentLoad() loadrule.Load {
 	waiting := int64(h.Waiting.Load())
 	if _, isPushed := h.FreshConns(); !isPushed && h.Age > 0 {
 		waiting = h.arrivalsIn(h.MeanWait) + max(h.LiveDelta(), 0)
 	}
-	return queuerule.Load{Conns: h.Estimate(), Waiting: waiting, Weight: int64(h.Weight)}
+	return loadrule.Load{Conns: h.Estimate(), Waiting: waiting, Weight: int64(h.Weight)}
 }

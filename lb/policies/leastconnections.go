@@ -5,8 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/noticestep"
-	"github.com/carom-dpr/carom/internal/util/queuerule"
+	"github.com/carom-dpr/carom/internal/util/loadrule"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -112,7 +111,7 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	if pushed {
-		margin += noticestep.At(own) - 1 // a busy peer pushes its count only in steps
+		margin += loadrule.NoticeStep(own) - 1 // a busy peer pushes its count only in steps
 		if inBurst {
 			margin++
 		}
@@ -128,7 +127,7 @@ func queueLimitOf(h *lb.Host) queueLimit {
 	if h == nil {
 		return queueLimit{}
 	}
-	return queueLimit{waiting: queuerule.Limit(int64(h.Waiting.Load())), weight: int64(h.Weight)}
+	return queueLimit{waiting: loadrule.QueueLimit(int64(h.Waiting.Load())), weight: int64(h.Weight)}
 }
 
 func (l queueLimit) isExceeded(waiting int64, weight uint16) bool {
@@ -143,7 +142,7 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 	if p.queued == nil {
 		return best.host, room
 	}
-	own := queuerule.Load{
+	own := loadrule.Load{
 		Conns:   p.queued.Estimate(),
 		Waiting: int64(p.queued.Waiting.Load()) - p.margin,
 		Weight:  int64(p.queued.Weight),
@@ -153,8 +152,8 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 		if _, pushed := h.FreshConns(); !pushed && h.Age > 0 {
 			continue
 		}
-		peer := queuerule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
-		untilRelief := queuerule.RoomBeforeRelief(own, peer)
+		peer := loadrule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
+		untilRelief := loadrule.RoomBeforeRelief(own, peer)
 		room = min(room, untilRelief)
 		if untilRelief == 0 {
 			best.offerCount(int(i), peer.Waiting, h, d)

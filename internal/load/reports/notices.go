@@ -46,7 +46,7 @@ type Message struct {
 
 // Notices keep the counts of a few peers fresh between reports. An entry host sends a watch, which is a
 // subscription with a lease, to about eight peers, and to more if it redirects more. Each peer responds with
-// a notice of its Counts, and sends another whenever one has changed by [noticestep.At]. A lost message is
+// a notice of its Counts, and sends another whenever one has changed by [loadrule.NoticeStep]. A lost message is
 // replaced by the next one. While no connections arrive, nothing is sent.
 //
 // Call SetServices first. Then call Attach for each new snapshot, Receive for each datagram, and Notify when

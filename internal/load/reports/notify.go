@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/noticestep"
+	"github.com/carom-dpr/carom/internal/util/loadrule"
 )
 
 // A publication has the counts of one of this host's services, and the peers that watch it.
@@ -29,7 +29,7 @@ type watcher struct {
 func (p *publication) update() (hasMoved bool) {
 	conns := int64(max(p.Conns.Load(), 0))
 	waiting := int64(max(p.Waiting.Load(), 0))
-	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - noticestep.At(min(a, b)) }
+	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - loadrule.NoticeStep(min(a, b)) }
 	hasMoved = beyondStep(conns, p.sentConns) >= 0 || beyondStep(waiting, p.sentWaiting) > 0
 	if hasMoved {
 		p.sentConns = conns

@@ -1,0 +1,28 @@
+// Package loadrule has the rules for comparing load on which the policies, the rule for spillover and the senders of
+// load notices must agree.
+package loadrule
+
+import "math"
+
+// NoticeStep returns by how much a count must change before its host pushes it: half of its square root, but at
+// least 1, and from a count of four on at least 2. Counts fluctuate by about their square root, and at a busy host
+// most changes of one are undone by the next. A fresh count is wrong by less than this.
+func NoticeStep(conns int64) int64 {
+	return max(int64(math.Sqrt(float64(max(conns, 0))))/2, min(conns/2, 2), 1)
+}
+
+// QueueLimit returns the longest queue that is not clearly longer than one of n. Some connections wait without costing
+// anything, so a small difference is no evidence.
+func QueueLimit(n int64) int64 { return n + n/4 + 2 }
+
+// A Load has a host's two measures of load, and its weight.
+type Load struct{ Conns, Waiting, Weight int64 }
+
+// RoomBeforeRelief returns how many more waiting connections a host can get until a peer may relieve it. That is so once
+// the host's queue is clearly longer than the peer's, and the peer has at most 9/8 of the host's connections. Both
+// count relative to weight, and the peer's weight must not be 0.
+func RoomBeforeRelief(host, peer Load) int64 {
+	minWaiting := QueueLimit(peer.Waiting)*host.Weight/peer.Weight + 1
+	minConns := (8*peer.Conns*host.Weight + 9*peer.Weight - 1) / (9 * peer.Weight) // rounded up
+	return max(minWaiting-host.Waiting, minConns-host.Conns, 0)
+}
