@@ -60,37 +60,40 @@ package dpr
 // A packet passes these files from the top down, and none of them calls into an earlier one. To follow a SYN
 // that the policy redirects, read those that have a star.
 //
-//	file          type            what happens there
-//	process.go *  batch           parses packets and looks up their flows; predict.go is its fast path
-//	decide.go *   decider         sorts the packets for a service: of a known flow, or the first of a new one
-//	related.go    relatedHandler  handles the other packets: peers' replies, ICMP errors, fragments
-//	replies.go                    follows and translates the replies of this host's servers
-//	handshake.go  rescuer         revises the choice of a host until the handshake is complete
-//	parking.go                    holds a SYN that reuses the ports of a connection to a draining peer
-//	open.go *     opener          has a new flow placed, saves its SYN, and has it bound
-//	place.go *    placer          chooses the host, by direct.go or the first of the next three files that applies
-//	quic.go                       follows the flow's QUIC connection
-//	persist.go                    follows the client's earlier flows, by the table of templates.go
-//	choose.go *                   asks the policy, and finds another host if that choice cannot serve the flow
-//	guesses.go                    keeps new flows from paths that look bad, apart from trials; tally.go has the evidence
-//	balancer.go *                 calls the policy, and knows the hosts
-//	bind.go *     binder          binds the flow to its host
-//	store.go *    flowStore       keeps it in the engine's tables; offload.go keeps it in a kernel instead
-//	serve.go                      handles the flows that this host serves; nat.go gives them their inner tuples
-//	track.go      tracker         updates the flow's state; udp.go has the life of a UDP flow
-//	send.go *     sender          gives the verdict; translate.go rewrites the packet
+//	file                  type            what happens there
+//	process.go *          batch           parses packets and looks up their flows; predict.go is its fast path
+//	classify.go *         classifier      sorts the packets for a service: of a known flow, or the first of a new one
+//	related.go            relatedHandler  handles the other packets: peers' replies, ICMP errors, fragments
+//	replies.go                            follows and translates the replies of this host's servers
+//	handshake.go          redispatcher    revises the choice of a host until the handshake is complete
+//	handshake_parking.go                  holds a SYN that reuses the ports of a connection to a draining peer
+//	open.go *             opener          has a new flow placed, saves its SYN, and has it bound
+//	place.go *            placer          chooses the host: the dialled one for a direct client, or else as follows
+//	place_quic.go                         follows the flow's QUIC connection
+//	place_persist.go                      follows the client's earlier flows, by the table of templates.go
+//	place_policy.go *                     asks the policy, and finds another host if that choice cannot serve the flow
+//	place_ejection.go                     keeps new flows from ejected paths, apart from trials; tally.go has the evidence
+//	balancer.go *                         calls the policy, and knows the hosts
+//	bind.go *             binder          binds the flow to its host
+//	store.go *            flowStore       keeps it in the engine's tables; offload.go keeps it in a kernel instead
+//	serve.go                              handles the flows that this host serves; nat.go gives them their inner tuples
+//	conntrack.go          tracker         updates the flow's state
+//	send.go *             sender          gives the verdict; translate.go rewrites the packet
 //
 // They share a callState for each call of Process, and a job for each packet (job.go). What is known about a handshake is
-// its progress (progress.go), which is kept in handshake_table.go.
+// its progress (handshake_progress.go), which is kept in handshake_table.go. All of them read services and peers from a
+// view (view.go). Packets that leave later wait in deferred.go.
 //
-// All of them read services and peers from a view (view.go). Packets that leave later wait in deferred.go. Between
-// packets, expiry.go decides when a flow expires or its serving host is queried: queries.go applies that rule to the
-// flow table, and offload.go to the flows that a kernel forwards.
+// Connections are tracked in the hash tables and linked lists of package flowtable, by conntrack.go and these files:
+//
+//   - conntrack_entry.go says what the words of a table's entry mean.
+//   - conntrack_udp.go has the life of a UDP flow.
+//   - conntrack_expiry.go decides when a flow expires or its serving host is queried.
+//   - conntrack_queries.go applies that rule to the flow table, as offload.go does to the flows that a kernel forwards.
+//   - conntrack_sync.go adds the flows that have begun without this engine, and decides which of two records wins.
 //
 // An engine chooses its flowStore when it is made. If a kernel shows it only some packets, steering.go tells that kernel
-// which. The views of entry.go say what the words of a table's entry mean.
-//
-// sync.go adds the flows that have begun without this engine, and decides whose record wins if there are two.
+// which.
 //
 // The order of locks
 //

@@ -153,7 +153,7 @@ func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
 			}
 			h.fromNetwork(h.accept(7000))
 			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 7001).Verdict)
-			require.Equal(t, want, h.rescues())
+			require.Equal(t, want, h.helped())
 		})
 	}
 }

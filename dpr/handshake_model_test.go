@@ -120,8 +120,8 @@ func (c *changingCluster) mayChange() {
 	case "persistence":
 		c.constraints.Persistence = persistence - c.constraints.Persistence
 	case "ejection":
-		kind := choice.GuessKind(rapid.IntRange(0, int(choice.ServerFails)).Draw(c.rt, "guess"))
-		c.constraints.Guesses = guessing(kind, host())
+		kind := choice.EjectionKind(rapid.IntRange(0, int(choice.ServerFails)).Draw(c.rt, "guess"))
+		c.constraints.Ejections = guessing(kind, host())
 	case "refusal":
 		c.constraints.LocalExcluded = !c.constraints.LocalExcluded
 	}

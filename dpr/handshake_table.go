@@ -16,10 +16,10 @@ import (
 const (
 	// maxSavedSYN holds an IPv6 header and the longest TCP header.
 	maxSavedSYN = header.IPv6Len + 60
-	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that is being rescued.
+	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that is being redispatched.
 	maxHandshakes = 1 << 13
-	// rescueTime is how long a rescue may take. It allows for the loss of a SYN-ACK.
-	rescueTime = 4 * time.Second
+	// redispatchTime is how long a redispatch may take. It allows for the loss of a SYN-ACK.
+	redispatchTime = 4 * time.Second
 )
 
 // handshakeTable has two slots for each hash. Whoever has locked a flow's shard may take the flow's handshake by find or
@@ -55,8 +55,8 @@ func (s *handshake) isBusy(now time.Duration) bool {
 	if s.isTaken() {
 		return true
 	}
-	isBeingRescued := s.stage != stageFree && s.stage != stageSent
-	return isBeingRescued && now-s.since < rescueTime
+	isBeingRedispatched := s.stage != stageFree && s.stage != stageSent
+	return isBeingRedispatched && now-s.since < redispatchTime
 }
 
 func (t *handshakeTable) init(maxFlows int) {

@@ -92,9 +92,9 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 	return f.host
 }
 
-// mayBeRescued reports whether a packet begins a handshake anew for the second time, after a reset. The engine may
+// mayBeRedispatched reports whether a packet begins a handshake anew for the second time, after a reset. The engine may
 // then try another host, which is no rule of the table: TestSYNAfterTheClientsResetIsNoSignOfLoss has that case.
-func (f *modelFlow) mayBeRescued(flags dprtest.Flags) bool {
+func (f *modelFlow) mayBeRedispatched(flags dprtest.Flags) bool {
 	opens := flags&(syn|ack|rst|dprtest.FIN) == syn
 	return opens && f.state == "embryonic" && f.resetEarlier && f.wasExcused
 }
@@ -224,7 +224,7 @@ func (m *machine) send(t *rapid.T) {
 	seq := m.seq(t, from)
 	payload := rapid.SampledFrom([]int{0, 0, 1, 100}).Draw(t, "payload")
 	choice := rapid.SampledFrom([]string{"h2", "h3"}).Draw(t, "choice")
-	if f := m.flows[from]; f != nil && f.mayBeRescued(flags) {
+	if f := m.flows[from]; f != nil && f.mayBeRedispatched(flags) {
 		return
 	}
 	b.choose(choice)

@@ -282,7 +282,7 @@ func TestRefusedFlowThatComesHomeLeavesTheKernel(t *testing.T) {
 
 // A client's timer may repeat its SYN just when the SYN-ACK arrives, and the ACK may overtake that SYN. The engine reads
 // both before the kernel gets the ACK back. If it took the SYN for a new flow, the ACK would go to a peer.
-func TestSYNBehindTheACKDoesNotMoveARescuedFlow(t *testing.T) {
+func TestSYNBehindTheACKDoesNotMoveARedispatchedFlow(t *testing.T) {
 	c := newOffloadFixture(t)
 	h := handshake{c.fixture, client, vip}
 	ends := dpr.FlowKey{Client: client, Frontend: vip}

@@ -27,7 +27,7 @@ func (o *opener) openTCP(p *Packet, j *job) {
 
 // openUnsavedTCP handles a first SYN for which the table of handshakes has no room.
 func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
-	if at.outcome == onTrial { // nothing would rescue it
+	if at.outcome == onTrial { // nothing would redispatch it
 		at = o.placer.placeByPolicy(j)
 	}
 	if !at.hasHost() {

@@ -1,10 +1,40 @@
 package dpr
 
 import (
+	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/lb"
 )
+
+// A placement says what becomes of a new flow.
+type placement struct {
+	peer    PeerID // may be ThisHost
+	outcome outcome
+	// isSupervised says that the engine is to follow the handshake from its first SYN on, to redispatch it or to count it.
+	isSupervised bool
+	purpose
+}
+
+// A purpose is what is left to do about a placement when its client has completed the handshake.
+type purpose struct {
+	// movesClient says that a persistent client is to be bound to the host with which it completes the handshake.
+	movesClient bool
+	// divertedFrom is the policy's choice, if this host serves the flow only because the path to that peer is in doubt.
+	// A completed handshake then counts against the path.
+	divertedFrom PeerID
+}
+
+type outcome uint8
+
+const (
+	placed   outcome = iota
+	onTrial          // at a peer that has not replied to SYNs, so only if the handshake can be redispatched
+	rejected         // the client is refused
+	delayed          // the packet is dropped, since a host will soon be there when the client repeats it
+)
+
+func (at placement) hasHost() bool { return at.outcome == placed || at.outcome == onTrial }
 
 // A placer chooses hosts for flows. It gives no packet a verdict, and adds or deletes no flow.
 type placer struct{ *callState }
@@ -74,7 +104,7 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 	if prefers == preferSupervised {
 		unsupervised := slices.DeleteFunc(slices.Clone(c.peers), pl.view.canSupervise)
 		peer, found := pl.chooseAlternative(j, append(unsupervised, tried...))
-		if found && !pl.guessAbout(j, peer).Ejects() {
+		if found && !pl.ejectionOf(j, peer).Ejects() {
 			return peer, true
 		}
 		if canTryLocal {
@@ -85,4 +115,24 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 		return peer, true
 	}
 	return ThisHost, canTryLocal
+}
+
+// A direct client means the very host that it dials, as a monitoring system does.
+
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
+func (c *callState) isDirect(j *job) bool {
+	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
+	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
+	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+}
+
+func (c *balancer) listsAsDirect(client netip.Addr) bool {
+	return slices.ContainsFunc(c.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
+}
+
+// ListsAsDirect reports whether a service lists a client as direct.
+func (e control) ListsAsDirect(name string, client netip.Addr) bool {
+	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
+		return s != nil && s.Name == name && s.currentBalancer().listsAsDirect(client)
+	})
 }

@@ -83,8 +83,8 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, nil, h.now))
 }
 
-// rescues returns the rescues on the path to h2 since the last call.
-func (h handshake) rescues() evidence.Tally {
+// helped returns the handshakes that needed help on the path to h2 since the last call.
+func (h handshake) helped() evidence.Tally {
 	t := h.TakeTallies()[evidence.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}]
 	return evidence.Tally{Relayed: t.Relayed, Redispatched: t.Redispatched, RelayedAtOnce: t.RelayedAtOnce}
 }
@@ -155,9 +155,9 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		require.Equal(t, dpr.Relayed, repeat.Mode)
 		require.Equal(t, dpr.ToNetwork, h.fromPeer("h2", h.accept(77)).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may reply now")
-		require.Zero(t, h.rescues(), "the client may be forged")
+		require.Zero(t, h.helped(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
-		require.Equal(t, evidence.Tally{Relayed: 1}, h.rescues())
+		require.Equal(t, evidence.Tally{Relayed: 1}, h.helped())
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
@@ -241,14 +241,14 @@ func TestNoSavedSYNFollowsTheClientsReset(t *testing.T) {
 					h.fromPeer("h2", h.accept(77))
 					require.Empty(t, h.after(time.Second))
 					h.requireForward(h.send(ack, 1001, 78), "h2")
-					require.Equal(t, evidence.Tally{Relayed: 1}, h.rescues())
+					require.Equal(t, evidence.Tally{Relayed: 1}, h.helped())
 				})
 			})
 		}
 	}
 }
 
-func TestNewAttemptDuringARescueIsRescued(t *testing.T) {
+func TestNewAttemptDuringARedispatchIsRedispatched(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1<<30, 0)
 		h.send(syn, 1<<30, 0)
@@ -265,7 +265,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.send(syn, 1000, 0)
 			h.fromPeer("h2", h.accept(77))
 			if isDoubted {
-				require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.InDoubt, "h2")}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: guessing(choice.InDoubt, "h2")}))
 			}
 			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
 			for range repeats {
@@ -287,7 +287,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 	for name, tt := range map[string]struct {
 		h1, h4  lb.Flags
-		guesses []choice.Guess
+		guesses []choice.Ejection
 		then    func(h handshake, next dpr.Packet)
 	}{
 		"a peer with a tunnel": {h1: lb.Draining, then: func(h handshake, next dpr.Packet) {
@@ -317,7 +317,7 @@ func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 					{ID: "h4", Weight: 1, Flags: tt.h4},
 				}}, nil, h.now))
 				h.requireForward(h.send(syn, 1000, 0), "h2")
-				require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: tt.guesses}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: tt.guesses}))
 				h.choose("h3")
 				h.send(syn, 1000, 0)
 				h.fromPeer("h2", h.accept(77))
@@ -359,7 +359,7 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 		h.send(syn, 1000, 0)
 		h.fromPeer("h2", h.accept(77))
 		h.send(ack, 1001, 5)
-		require.Zero(t, h.rescues())
+		require.Zero(t, h.helped())
 	})
 }
 
@@ -369,9 +369,9 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.accept(77)).Verdict, "the client gets one SYN-ACK")
 		require.Equal(t, dpr.ToNetwork, h.fromNetwork(h.accept(1<<30)).Verdict)
 		require.Empty(t, h.after(time.Second))
-		require.Zero(t, h.rescues())
+		require.Zero(t, h.helped())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
-		require.Equal(t, evidence.Tally{Redispatched: 1}, h.rescues())
+		require.Equal(t, evidence.Tally{Redispatched: 1}, h.helped())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict, "the choice is final")
 	})
 }
@@ -399,7 +399,7 @@ func TestClientsACKTakesTheFlowBackToTheSilentPeer(t *testing.T) {
 				}
 				h.requireForward(h.send(syn, 1000, 0), "h2")
 				require.Empty(t, h.after(time.Second))
-				require.Zero(t, h.rescues())
+				require.Zero(t, h.helped())
 				require.Zero(t, h.CompletedHandshakes("h2", "web", h.to.Addr()))
 				require.Equal(t, []int{1, 0, 0}, []int{h.openFlows("h2", "web"), h.openFlows("h3", "web"), int(h.Live("", "web").Load())})
 			})
@@ -423,7 +423,7 @@ func TestFlowStaysUnlessItsACKIsKnownToBeForAnother(t *testing.T) {
 	}
 }
 
-func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
+func TestRedispatchedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.choose("h2")
 	h, ends := handshake{x.fixture, client, vip}, dpr.FlowKey{Client: client, Frontend: vip}
@@ -433,11 +433,11 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	require.Equal(t, []any{dpr.ToNetwork, h.accept(77)}, []any{p.Verdict, p.Bytes()})
 	require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict)
 	require.Empty(t, x.kernel.claims)
-	require.Equal(t, evidence.Tally{Redispatched: 1}, h.rescues())
+	require.Equal(t, evidence.Tally{Redispatched: 1}, h.helped())
 	x.requireEmpty(time.Minute + closedLinger)
 }
 
-func TestInheritedHandshakeIsRescued(t *testing.T) {
+func TestInheritedHandshakeIsRedispatched(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
 		require.True(t, h.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Peer: h.PeerID("h2"), State: flowstate.Unconfirmed}, h.now))
@@ -527,7 +527,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.NoHandshake, "h2")}))
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: guessing(choice.NoHandshake, "h2")}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

@@ -36,7 +36,7 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 		// If an ICMP error about its SYN is dropped, the client repeats its SYN, and the entry host finds this host silent.
 		mustDrop = quotesSYN(p, h)
 	case mark == noListener, flags&flagRelayed != 0: // this host is the entry host, and may give the SYN to a peer
-		mustDrop = f.rescuer.inspectReply(&r.tuple, h, mark)
+		mustDrop = f.redispatcher.inspectReply(&r.tuple, h, mark)
 	}
 	if mustDrop {
 		f.sender.drop(p, dropRedispatched)

@@ -39,31 +39,31 @@ func (c *callState) countTry(j *job, s *handshake) {
 	}
 }
 
-// countRescues counts a handshake that its client has completed under supervision.
-func (c *callState) countRescues(j *job, s *handshake) {
+// countSupervised counts a handshake that its client has completed under supervision.
+func (c *callState) countSupervised(j *job, s *handshake) {
 	path := c.tallyOf(j, s.host())
 	triedUsualWay := s.retransmits != 0 && s.host() == s.tries[0].host
 	if triedUsualWay {
-		c.countRescue(j, s.currentTry(), &path.relayed)
+		c.countHelped(j, s.currentTry(), &path.relayed)
 	} else {
-		c.countRescue(j, s.currentTry(), &path.relayedAtOnce)
+		c.countHelped(j, s.currentTry(), &path.relayedAtOnce)
 	}
 
 	// A host whose reply was lost has done its part, so only its path is in doubt.
 	if abandoned := s.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !s.hasSecondSYN {
-		c.countRescue(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
+		c.countHelped(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
 	}
 	if doubted := s.doubtedPeer(); doubted != NoPeer {
 		c.tallyOf(j, doubted).served.Add(1)
 	}
 }
 
-// countRescue settles a try that its host has not served without help. If other handshakes were completed on the path
-// since the try began, the path works, and the rescue is not held against it.
-func (c *callState) countRescue(j *job, t *try, rescues *atomic.Uint32) {
+// countHelped settles a try that its host has not served without help. If other handshakes were completed on the path
+// since the try began, the path works, and the help is not held against it.
+func (c *callState) countHelped(j *job, t *try, helped *atomic.Uint32) {
 	c.tallyOf(j, t.host).settled.Add(1)
 	if t.completed == c.view.completedHandshakes(j.key, t.host) {
-		rescues.Add(1)
+		helped.Add(1)
 	}
 }
 

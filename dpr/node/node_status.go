@@ -104,7 +104,7 @@ func (n *Node) Status() Status {
 			if x.Host != m.ID {
 				continue
 			}
-			if x.IsGuess() {
+			if x.IsEjection() {
 				h.Ejected[x.Service] = x.Why
 			} else {
 				h.Excluded[x.Service] = x.Why

@@ -10,8 +10,8 @@ import (
 // An Avoidance says which new connections had better not be redirected to a peer. It never affects a bound client, or
 // a flow that has been answered.
 type Avoidance struct {
-	// Guesses has the peer's paths that are ejected or in doubt.
-	Guesses []choice.Guess
+	// Ejections has the peer's paths that are ejected or in doubt.
+	Ejections []choice.Ejection
 	// Ejected has the frontends of the ejected paths, with the causes.
 	Ejected []Unserved
 	// IsTotal says that this leaves no path to the peer.
@@ -52,10 +52,10 @@ func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
 		for _, p := range paths {
 			kind, cause := p.guess(h)
 			hasAlternative := canServeHere || hasTrustedPeer[p.Frontend]
-			if kind == choice.NoGuess || !hasAlternative {
+			if kind == choice.NotEjected || !hasAlternative {
 				continue
 			}
-			a.Guesses = append(a.Guesses, choice.Guess{Host: h.ID, Frontend: p.Frontend, Kind: kind})
+			a.Ejections = append(a.Ejections, choice.Ejection{Host: h.ID, Frontend: p.Frontend, Kind: kind})
 			if kind.Ejects() {
 				a.Ejected = append(a.Ejected, Unserved{Frontend: p.Frontend, Cause: cause})
 			}
@@ -78,7 +78,7 @@ func (h *Host) listUsablePaths(v *Verdict) []Path {
 }
 
 // guess returns what seems to be wrong with a path or its peer. Only a guess that ejects has a cause.
-func (p *Path) guess(peer *Host) (choice.GuessKind, Cause) {
+func (p *Path) guess(peer *Host) (choice.EjectionKind, Cause) {
 	switch {
 	case peer.Lossy: // it comes first, since it may be the cause of the others
 		return choice.Lossy, newCause(PathLossy)
@@ -91,5 +91,5 @@ func (p *Path) guess(peer *Host) (choice.GuessKind, Cause) {
 	case p.Completion == PathInDoubt:
 		return choice.InDoubt, Cause{}
 	}
-	return choice.NoGuess, Cause{}
+	return choice.NotEjected, Cause{}
 }

@@ -49,15 +49,15 @@ func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
 }
 
 func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
-	for _, rescue := range []evidence.Tally{relayed, redispatched} {
+	for _, helped := range []evidence.Tally{relayed, redispatched} {
 		s := pathTest{now: time.Unix(0, 0)}
-		require.Empty(t, s.play(100, rescue, time.Millisecond), "all at once")
+		require.Empty(t, s.play(100, helped, time.Millisecond), "all at once")
 		require.Empty(t, s.play(5, evidence.Tally{Sent: 1}, time.Second), "and then no more")
 		for range 10 {
 			require.Empty(t, s.play(1, completed, 0))
-			require.Empty(t, s.play(3, rescue, time.Second), "others get through")
+			require.Empty(t, s.play(3, helped, time.Second), "others get through")
 		}
-		require.Empty(t, s.play(10, rescue.Plus(completed), time.Second), "in the same round")
+		require.Empty(t, s.play(10, helped.Plus(completed), time.Second), "in the same round")
 	}
 }
 

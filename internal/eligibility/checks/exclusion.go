@@ -33,11 +33,11 @@ func (x *Exclusion) Sentence(by ...string) string {
 	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
 }
 
-// IsGuess reports whether the exclusion rests only on a suspicion. The host then still serves the clients that dial it
+// IsEjection reports whether the exclusion rests only on a suspicion. The host then still serves the clients that dial it
 // and those that persistence binds to it. It gets the other clients again if no other host can serve them.
-func (x *Exclusion) IsGuess() bool {
-	guesses := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy}
-	return slices.Contains(guesses, eligibility.Reason(x.Reason))
+func (x *Exclusion) IsEjection() bool {
+	ejections := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy}
+	return slices.Contains(ejections, eligibility.Reason(x.Reason))
 }
 
 // IsShownAsPath reports whether the reason also appears in the status of the path to the host, so that output

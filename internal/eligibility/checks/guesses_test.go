@@ -139,8 +139,8 @@ func drawFacts(t *rapid.T, hosts []eligibility.Host, isStrict bool) {
 	}
 }
 
-// withGuesses returns a copy of the hosts, with any guesses added.
-func withGuesses(t *rapid.T, hosts []eligibility.Host, proto dpr.Proto) []eligibility.Host {
+// withEjections returns a copy of the hosts, with any guesses added.
+func withEjections(t *rapid.T, hosts []eligibility.Host, proto dpr.Proto) []eligibility.Host {
 	hosts = slices.Clone(hosts)
 	for i := range hosts {
 		h := &hosts[i]
@@ -188,7 +188,7 @@ func TestGuessesOnlyWithdrawHelp(t *testing.T) {
 
 		// This policy keeps a host's own clients whenever the host can serve them.
 		byFacts := plain.learn(facts, ownClientsFirst{})
-		byGuesses := guessing.learn(withGuesses(t, facts, service.Proto), ownClientsFirst{})
+		byGuesses := guessing.learn(withEjections(t, facts, service.Proto), ownClientsFirst{})
 		withdrawn += len(byGuesses.Exclusions) - len(byFacts.Exclusions)
 		require.Equal(t, byFacts.LocalEligible, byGuesses.LocalEligible)
 		require.Equal(t, byFacts.Constraints.PeersAreDirect, byGuesses.Constraints.PeersAreDirect)
@@ -226,12 +226,12 @@ func TestGuessesOnlyWithdrawHelp(t *testing.T) {
 
 // maxTrials returns how many of some new flows may be trials.
 func maxTrials(c *choice.Constraints, flows int) int {
-	isSilent := func(guess choice.Guess) bool { return guess.Kind == choice.NoHandshake }
+	isSilent := func(guess choice.Ejection) bool { return guess.Kind == choice.NoHandshake }
 	switch {
 	case c.Persistence > 0:
 		return 0
-	case slices.ContainsFunc(c.Guesses, isSilent):
-		return flows / 3 // an eighth by chance; a trial that fails is rescued
+	case slices.ContainsFunc(c.Ejections, isSilent):
+		return flows / 3 // an eighth by chance; a trial that fails is redispatched
 	}
 	return flows/101 + 1
 }

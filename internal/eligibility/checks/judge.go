@@ -113,15 +113,15 @@ func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	tallies := j.engine.TakeTallies()
-	byRescues := j.handshakes.Update(tallies, now)
+	byRedispatches := j.handshakes.Update(tallies, now)
 	byCompletions := j.completions.Update(tallies, now)
-	for key, change := range byRescues {
+	for key, change := range byRedispatches {
 		j.logPathChange(key, change)
 	}
 	for key, change := range byCompletions {
 		j.logPathChange(key, change)
 	}
-	return len(byRescues)+len(byCompletions) > 0
+	return len(byRedispatches)+len(byCompletions) > 0
 }
 
 // NeedsRelay reports whether real handshakes show that a peer's replies must come back through this host.

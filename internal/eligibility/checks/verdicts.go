@@ -59,7 +59,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 		o.Constraints.Failing = append(o.Constraints.Failing, f.listGone(snap)...)
 	}
 	if !f.NoRedirects { // an ejected peer gets trials, and those are redirects
-		o.applyGuesses(s, snap, eligibility.HeedGuesses(hosts, verdicts))
+		o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, verdicts))
 	}
 	o.Constraints.Direct = s.Direct
 	for i := range f.Cluster.Peers {
@@ -140,12 +140,12 @@ func (f *Facts) listGone(snap *lb.Snapshot) (ids []string) {
 	return ids
 }
 
-// applyGuesses passes on what HeedGuesses allows.
-func (o *Outcome) applyGuesses(s *ServiceConfig, snap *lb.Snapshot, avoidances []eligibility.Avoidance) {
+// applyEjections passes on what HeedGuesses allows.
+func (o *Outcome) applyEjections(s *ServiceConfig, snap *lb.Snapshot, avoidances []eligibility.Avoidance) {
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
 		a := &avoidances[i]
-		o.Constraints.Guesses = append(o.Constraints.Guesses, a.Guesses...)
+		o.Constraints.Ejections = append(o.Constraints.Ejections, a.Ejections...)
 		hasMovableFlows := s.Proto == dpr.UDP && s.Persistence == 0 // a bound client's flow would only return
 		if hasMovableFlows && a.ReleasesUnreplied {
 			o.ReleasesUnreplied[i] = true

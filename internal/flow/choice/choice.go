@@ -17,8 +17,8 @@ type Constraints struct {
 	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.
 	UnservedFrontends map[string][]netip.Addr
-	// Guesses lists the paths that look bad, each at most once. They only affect the new flows of unbound clients.
-	Guesses []Guess
+	// Ejections lists the paths that look bad, each at most once. They only affect the new flows of unbound clients.
+	Ejections []Ejection
 	// NoTrials says that no flow is to try an ejected path, because this host redirects nothing by its own choice.
 	NoTrials bool
 	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
@@ -42,20 +42,20 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// A Guess says that the path to a peer looks bad, for the flows to one frontend of the service. It is inferred from how
-// clients fare, so clients can cause it.
-type Guess struct {
+// An Ejection says that the path to a peer looks bad, for the flows to one frontend of the service. It is a guess from
+// how clients fare, so clients can cause it.
+type Ejection struct {
 	Host     string
 	Frontend netip.Addr
-	Kind     GuessKind
+	Kind     EjectionKind
 }
 
-// A GuessKind says what seems to be wrong with a path.
-type GuessKind uint8
+// An EjectionKind says what seems to be wrong with a path.
+type EjectionKind uint8
 
-// The kinds of guess.
+// The kinds of ejection. InDoubt is the stage before one.
 const (
-	NoGuess GuessKind = iota
+	NotEjected EjectionKind = iota
 	// InDoubt means that the path's last handshakes were not completed. The entry host serves some of its SYNs, to compare.
 	InDoubt
 	// NoCompletion means that the path has lost this comparison.
@@ -69,7 +69,9 @@ const (
 )
 
 // Ejects reports whether new flows avoid the path, apart from a few trials.
-func (k GuessKind) Ejects() bool { return k != NoGuess && k != InDoubt }
+func (k EjectionKind) Ejects() bool { return k != NotEjected && k != InDoubt }
 
 // DoubtsReplies reports whether the peer's replies may not reach the clients.
-func (k GuessKind) DoubtsReplies() bool { return k == InDoubt || k == NoCompletion || k == NoHandshake }
+func (k EjectionKind) DoubtsReplies() bool {
+	return k == InDoubt || k == NoCompletion || k == NoHandshake
+}

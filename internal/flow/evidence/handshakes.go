@@ -10,15 +10,15 @@ type PathKey struct {
 
 // A Tally counts what has become of the SYNs that were meant for a path.
 //
-// A rescue is a handshake that a client has completed although the peer did not serve it in the usual way. Only a
-// client that receives its replies can cause one.
+// A handshake was helped if its client has completed it after a redispatch, or through the relay. Only a client that
+// receives its replies can cause that.
 type Tally struct {
-	// Sent counts the SYNs that took the path. Settled counts those that were completed, rescued or refused.
+	// Sent counts the SYNs that took the path. Settled counts those that were completed, helped or refused.
 	Sent, Settled int
 	// Completed counts the handshakes that needed no help.
 	Completed int
 
-	// The next three count rescues, unless another handshake on the path was completed meanwhile. Relayed counts those
+	// The next three count helped handshakes, unless another on the path was completed meanwhile. Relayed counts those
 	// whose SYN-ACK got through only when the entry host relayed it.
 	Relayed int
 	// Redispatched counts those in which the peer was silent, and another host has served the client.

@@ -26,7 +26,7 @@ import (
 
 // In these situations handshakes are not what they seem, or strangers use up what the hosts need.
 var attackSituations = []situation{
-	{name: "malicious", warns: []string{logtest.Rescues}, noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
+	{name: "malicious", warns: []string{logtest.Redispatches}, noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
 	{name: "page-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPage},
 	{name: "control-port-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPeerPorts(6080)},
 	{name: "gossip-port-flood-ipv6", warns: []string{"report-refused"}, hosts: 2, heavy: true, arrange: gossipOverIPv6, play: floodPeerPorts(6080, 6082)},

@@ -171,7 +171,7 @@ var factors = [][]factor{
 // Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
 	lab.Require(t)
-	logtest.Expect(t, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "server-ejected", "br_netfilter")
+	logtest.Expect(t, logtest.Redispatches, logtest.Blocked, logtest.ServerDown, "server-ejected", "br_netfilter")
 	var next, working, balanced atomic.Uint64
 	var running sync.WaitGroup
 	for range 4 {

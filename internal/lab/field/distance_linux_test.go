@@ -49,7 +49,7 @@ var distanceSituations = []situation{
 		},
 	},
 	{
-		name: "sites-far-trial", warns: []string{logtest.Rescues}, play: readmitFarPeer,
+		name: "sites-far-trial", warns: []string{logtest.Redispatches}, play: readmitFarPeer,
 		arrange: func(s *site) { s.rentMachines(allApart(200 * time.Millisecond)) },
 	},
 }

@@ -57,7 +57,7 @@ var firewallSituations = []situation{
 	{name: "peer-rejects-udp-ipv6", warns: []string{"server-ejected"}, hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: ejectClosedPeer},
 	{
 		// h1 lets no packet leave that has another's address. In user space, those for its own servers pass that rule.
-		name: "egress-filter", warns: []string{logtest.Rescues, logtest.Blocked}, hosts: 2, manual: true,
+		name: "egress-filter", warns: []string{logtest.Redispatches, logtest.Blocked}, hosts: 2, manual: true,
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).shell(s.host(1).fillIn(guardEgress))

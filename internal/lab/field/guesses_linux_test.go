@@ -29,8 +29,8 @@ var guessSituations = []situation{
 		},
 		play: keepBoundClients,
 	},
-	{name: "guess-ends-no-failover", warns: []string{logtest.Rescues, logtest.ServerDown}, manual: true, arrange: failAtSecondHost, play: failOverToStalledPeers},
-	{name: "lossy-host", warns: []string{logtest.Rescues}, play: avoidLossyHost},
+	{name: "guess-ends-no-failover", warns: []string{logtest.Redispatches, logtest.ServerDown}, manual: true, arrange: failAtSecondHost, play: failOverToStalledPeers},
+	{name: "lossy-host", warns: []string{logtest.Redispatches}, play: avoidLossyHost},
 }
 
 // keepUnlessBusy leaves it to the play to start the servers, and keeps the default policy.

@@ -23,11 +23,11 @@ const webOnBoth = `[{name: web, port: 80, policy: rr, check: /bin/true, addrs: [
 
 // In these situations the first choice for a connection turns out to be wrong.
 var handshakeSituations = []situation{
-	{name: "gateway-filters", warns: []string{logtest.Rescues}, hosts: 2, arrange: filterAtGateway("ip", "198.51.100.1"), play: learnToRelay(false)},
-	{name: "gateway-filters-ipv6", warns: []string{logtest.Rescues}, hosts: 2, arrange: filterAtGateway("ip6", "2001:db8:1::1"), play: learnToRelay(true)},
+	{name: "gateway-filters", warns: []string{logtest.Redispatches}, hosts: 2, arrange: filterAtGateway("ip", "198.51.100.1"), play: learnToRelay(false)},
+	{name: "gateway-filters-ipv6", warns: []string{logtest.Redispatches}, hosts: 2, arrange: filterAtGateway("ip6", "2001:db8:1::1"), play: learnToRelay(true)},
 	{
 		// The operator knows of the gateway's filter, so no client has to find it.
-		name: "fixed-path", warns: []string{logtest.Rescues}, hosts: 2,
+		name: "fixed-path", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
 			filterAtGateway("ip", "198.51.100.1")(s)
 			s.configureAll("path", "tunnel-and-back")
@@ -41,7 +41,7 @@ var handshakeSituations = []situation{
 	},
 	{
 		// Routers try direct replies again from time to time. Open connections must not be the ones to find the filter.
-		name: "direct-replies-again", warns: []string{logtest.Rescues}, hosts: 2,
+		name: "direct-replies-again", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
 			filterAtGateway("ip", "198.51.100.1")(s)
 			s.configureAll("path", "tunnel-and-back")
@@ -65,7 +65,7 @@ var handshakeSituations = []situation{
 	},
 	{
 		// Too few clients have needed the tunnel for a verdict, so only their own flows know of it.
-		name: "rescued-then-restarted", warns: []string{logtest.Rescues}, hosts: 2,
+		name: "rescued-then-restarted", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
 			filterAtGateway("ip", "198.51.100.1")(s)
 			s.host(1).config["weight"] = "0"
@@ -78,26 +78,26 @@ var handshakeSituations = []situation{
 			s.startRouters()
 		},
 	},
-	{name: "peer-drops-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
-	{name: "peer-rejects-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
-	{name: "peer-resets-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
+	{name: "peer-drops-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
+	{name: "peer-rejects-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
+	{name: "peer-resets-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
 	{
-		name: "half-open-at-peer", warns: []string{logtest.Rescues}, hosts: 2,
+		name: "half-open-at-peer", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
 			filterAtGateway("ip", "198.51.100.1")(s)
 			s.host(1).config["weight"] = "0"
 		},
 		play: reuseAbandonedPort,
 	},
-	{name: "late-syn-ack", warns: []string{logtest.Rescues}, hosts: 2, arrange: redirectAll, play: acceptLate},
+	{name: "late-syn-ack", warns: []string{logtest.Redispatches}, hosts: 2, arrange: redirectAll, play: acceptLate},
 	{
 		// Here the SYN-ACKs of two peers are late, and both may arrive. A NAT would then reset the client, as
 		// docs/FAULTS.md says, so there is none.
-		name: "late-syn-ack-third-host", warns: []string{logtest.Rescues}, noNAT: true,
+		name: "late-syn-ack-third-host", warns: []string{logtest.Redispatches}, noNAT: true,
 		arrange: redirectAll, play: acceptLate,
 	},
 	{
-		name: "server-restart", warns: []string{logtest.ServerDown, logtest.Rescues},
+		name: "server-restart", warns: []string{logtest.ServerDown, logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			for _, h := range s.hosts {
@@ -117,7 +117,7 @@ var handshakeSituations = []situation{
 	},
 	{
 		// A tenth of the SYNs and SYN-ACKs is lost between the client's NAT and the gateway.
-		name: "lossy-nat", warns: []string{logtest.Rescues},
+		name: "lossy-nat", warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			s.gateway.shell("nft 'table inet loss { chain forward { type filter hook forward priority filter; tcp flags syn numgen random mod 10 0 drop; }; }'")

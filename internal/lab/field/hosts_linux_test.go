@@ -18,7 +18,7 @@ import (
 var hostSituations = []situation{
 	{
 		// The gateway drops direct replies, and a filter on h1 drops the relayed ones, which it knows by their TTL.
-		name: "replies-filtered", warns: []string{logtest.Rescues},
+		name: "replies-filtered", warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).shell(`tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress pref 200 protocol ip u32 \
@@ -31,7 +31,7 @@ var hostSituations = []situation{
 	},
 	{
 		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client repeats its SYN.
-		name: "replies-lost-ipv6", warns: []string{logtest.Rescues},
+		name: "replies-lost-ipv6", warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).frontend = s.host(1).Addr6()
@@ -163,7 +163,7 @@ var hostSituations = []situation{
 	},
 	{
 		// h2 tracks no new connection, as with a full table. A rule stands in, since all namespaces share the table's limit.
-		name: "conntrack-full", warns: []string{logtest.Outage, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "operation not permitted"},
+		name: "conntrack-full", warns: []string{logtest.Outage, logtest.Redispatches, logtest.Blocked, logtest.ServerDown, "operation not permitted"},
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept")

@@ -18,9 +18,9 @@ const (
 	// not decide a test, so clusters that run by the real clock expect them. Those with a simulated clock do not.
 	Late = "host-silent|path-broken|path-lossy|peers-unheard|cannot keep up|has not confirmed its report|does not respond to queries|deadline exceeded|" + Blocked
 	// Outage matches what follows when a test cuts off or kills a host.
-	Outage = Late + "|host-dead|address-taken|their entry host is gone|cannot announce|" + Rescues
-	// Rescues matches what follows when handshakes with a peer fail.
-	Rescues = "peer-ejected|path-stalled|mode-changed|replies only through this host"
+	Outage = Late + "|host-dead|address-taken|their entry host is gone|cannot announce|" + Redispatches
+	// Redispatches matches what follows when handshakes with a peer fail.
+	Redispatches = "peer-ejected|path-stalled|mode-changed|replies only through this host"
 	// Blocked matches the warning of a router in user space whose own packets do not arrive.
 	Blocked = "no packets reach the router"
 	// Hazards matches the warnings of a router in user space about firewalls and traffic shapers.

@@ -32,7 +32,7 @@ enum nat_flag {
 	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, and counts as load */
 };
 
-/* See flowstate.QueryPause, and sessionPause in dpr/udp.go. */
+/* See flowstate.QueryPause, and sessionPause in dpr/conntrack_udp.go. */
 #define QUERY_PAUSE_TICKS 2
 #define SESSION_PAUSE_TICKS 29
 
@@ -491,7 +491,7 @@ static __always_inline void nat_refresh(struct nat_entry *e, __u32 now)
 }
 
 /* nat_track_datagram counts a request, and tells which flags it sets and clears. It repeats countDatagram of
- * dpr/udp.go, since the load must be right without the engine. pause is in ticks. */
+ * dpr/conntrack_udp.go, since the load must be right without the engine. pause is in ticks. */
 static __always_inline void nat_track_datagram(struct nat_summary *sum, struct nat_entry *e, __u32 pause, __u32 *set,
 					       __u32 *clear)
 {

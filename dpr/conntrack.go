@@ -377,7 +377,7 @@ func (t tracker) trackTunnelledReply(shard *flowtable.Shard, entry *flowtable.En
 		t.trackDatagram(shard, entry)
 		return
 	case state == flowstate.Embryonic && isFromEarlierConnection(entry, h):
-		// The client will answer with a reset. The rescuer must know of that reset before its timer runs.
+		// The client will answer with a reset. The redispatcher must know of that reset before its timer runs.
 		entry.SetFlags(flagResetEarlier)
 		return
 	case h.TCPFlags&header.SYN != 0:
@@ -419,7 +419,7 @@ func (e *Engine) applySocketState(v *view, shard *flowtable.Shard, entry *flowta
 	case socket == flowstate.SocketOpening && state == flowstate.Embryonic && hostOf(entry) == ThisHost:
 		v.countClosed(entry) // it may be forged, and counts again when it opens
 	case socket == flowstate.SocketOpening && state == flowstate.Unconfirmed && isInherited(entry):
-		shard.Move(entry, flowtable.Class(flowstate.Embryonic), now) // its SYN may yet need a rescue
+		shard.Move(entry, flowtable.Class(flowstate.Embryonic), now) // its SYN may yet need a redispatch
 	case socket != flowstate.SocketOpen:
 	case state == flowstate.Embryonic || state == flowstate.Unconfirmed || state == flowstate.Closed:
 		v.countOpen(entry)

@@ -137,5 +137,5 @@ func isLessLoaded(host, other *lb.Host) bool {
 
 // isWelcome reports whether a peer can serve a new flow, and the flow's path to it is not ejected.
 func (pl placer) isWelcome(j *job, peer PeerID) bool {
-	return pl.canServe(j, peer) && !pl.guessAbout(j, peer).Ejects()
+	return pl.canServe(j, peer) && !pl.ejectionOf(j, peer).Ejects()
 }

@@ -13,7 +13,7 @@ import (
 // is to heed (eligibility.HeedGuesses). This file has what the engine does about them:
 //
 //   - The new flows of unbound clients avoid an ejected path, unless no other host is left for them.
-//   - A few of these flows try the path, since their success can end the guess. Only a lossy path is left to the probes.
+//   - A few of these flows try the path, since their success can end the ejection. Only a lossy path is left to the probes.
 //   - While a path is only in doubt, this host serves some of its SYNs. A peer may reply to each SYN, and yet no client
 //     gets the reply. Such clients look like forged SYNs, but they complete their handshakes if this host serves them.
 
@@ -36,18 +36,18 @@ type sampling struct {
 	untried       [flowcount.NumPaths]atomic.Uint32 // flows that could have tried an ejected path
 }
 
-// guessAbout returns what seems to be wrong with a flow's path to a peer.
-func (pl placer) guessAbout(j *job, peer PeerID) choice.GuessKind {
+// ejectionOf returns what seems to be wrong with a flow's path to a peer.
+func (pl placer) ejectionOf(j *job, peer PeerID) choice.EjectionKind {
 	to := pl.view.peer(peer)
 	if to == nil {
-		return choice.NoGuess
+		return choice.NotEjected
 	}
-	for _, guess := range pl.balancer.Guesses {
-		if guess.Host == to.name && guess.Frontend == pl.view.addrs[j.key.Addr] {
-			return guess.Kind
+	for _, ejection := range pl.balancer.Ejections {
+		if ejection.Host == to.name && ejection.Frontend == pl.view.addrs[j.key.Addr] {
+			return ejection.Kind
 		}
 	}
-	return choice.NoGuess
+	return choice.NotEjected
 }
 
 // placeTrial returns the ejected peer that a new flow is to try, if it is that flow's turn. Trials are a share of the
@@ -60,7 +60,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 
 	random := pl.policyFlow(j).Conn >> 16 // policies use the lower bits
 	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
-		isSilent := func(guess *choice.Guess, _ PeerID) bool { return guess.Kind == choice.NoHandshake }
+		isSilent := func(ejection *choice.Ejection, _ PeerID) bool { return ejection.Kind == choice.NoHandshake }
 		if peer := pl.findEjected(j, random/share, isSilent); peer != NoPeer {
 			return placement{peer: peer, outcome: onTrial, isSupervised: true}, true
 		}
@@ -68,11 +68,11 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 
 	if n := j.service.sampling.untried[flowcount.PathIndex(j.key.Addr)].Add(1); n%trialShare == 0 {
 		// This trial takes the usual way, since the relay may work where that does not.
-		canTry := func(guess *choice.Guess, peer PeerID) bool {
-			if guess.Kind == choice.NoCompletion {
+		canTry := func(ejection *choice.Ejection, peer PeerID) bool {
+			if ejection.Kind == choice.NoCompletion {
 				return !pl.mayBeGuest(j, peer) // a guest's handshake would be relayed
 			}
-			return guess.Kind == choice.ServerFails
+			return ejection.Kind == choice.ServerFails
 		}
 		if peer := pl.findEjected(j, uint64(n/trialShare), canTry); peer != NoPeer {
 			return placement{peer: peer}, true
@@ -82,24 +82,24 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 }
 
 // findEjected returns an ejected peer that can serve a flow and fits a condition, or NoPeer. It looks from a position on.
-func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerID) bool) PeerID {
-	guesses := pl.balancer.Guesses
-	for i := range guesses {
-		guess := &guesses[(from+uint64(i))%uint64(len(guesses))]
-		if !guess.Kind.Ejects() || guess.Frontend != pl.view.addrs[j.key.Addr] {
+func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Ejection, PeerID) bool) PeerID {
+	ejections := pl.balancer.Ejections
+	for i := range ejections {
+		ejection := &ejections[(from+uint64(i))%uint64(len(ejections))]
+		if !ejection.Kind.Ejects() || ejection.Frontend != pl.view.addrs[j.key.Addr] {
 			continue
 		}
-		if peer := pl.view.ids[guess.Host]; pl.canServe(j, peer) && fits(guess, peer) {
+		if peer := pl.view.ids[ejection.Host]; pl.canServe(j, peer) && fits(ejection, peer) {
 			return peer
 		}
 	}
 	return NoPeer
 }
 
-// chooseLastResort returns an ejected peer for a flow that no other host can serve, or NoPeer. The node heeds a guess only
+// chooseLastResort returns an ejected peer for a flow that no other host can serve, or NoPeer. The node ejects a peer only
 // while it knows of another host, but that host may have refused this very flow.
 func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
-	return pl.findEjected(j, *j.hash, func(_ *choice.Guess, peer PeerID) bool { return !slices.Contains(tried, peer) })
+	return pl.findEjected(j, *j.hash, func(_ *choice.Ejection, peer PeerID) bool { return !slices.Contains(tried, peer) })
 }
 
 // needsTrials reports whether some flows of a service are to try ejected paths.
@@ -110,14 +110,15 @@ func needsTrials(c *choice.Constraints) bool {
 	if c.NoTrials || c.Persistence > 0 {
 		return false
 	}
-	return slices.ContainsFunc(c.Guesses, func(guess choice.Guess) bool { return guess.Kind.Ejects() && guess.Kind != choice.Lossy })
+	getsTrials := func(e choice.Ejection) bool { return e.Kind.Ejects() && e.Kind != choice.Lossy }
+	return slices.ContainsFunc(c.Ejections, getsTrials)
 }
 
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
 // each two SYNs at most, so that a path which works can prove it. Chance decides which, or real and forged SYNs that
 // come in a rhythm would end in different groups.
 func (pl placer) shouldDivert(j *job, peer PeerID) bool {
-	if !isSYN(j.hdr) || pl.guessAbout(j, peer) != choice.InDoubt {
+	if !isSYN(j.hdr) || pl.ejectionOf(j, peer) != choice.InDoubt {
 		return false
 	}
 	s := &j.service.sampling

@@ -7,20 +7,20 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A decider sorts the packets for a service. Those of a known flow go where the flow is bound, unless the rescuer
+// A classifier sorts the packets for a service. Those of a known flow go where the flow is bound, unless the redispatcher
 // revises that. Those that begin a flow go to the opener.
-type decider struct {
+type classifier struct {
 	*callState
-	rescuer *rescuer
-	opener  *opener
-	placer  placer
-	binder  *binder
-	tracker tracker
-	sender  sender
+	redispatcher *redispatcher
+	opener       *opener
+	placer       placer
+	binder       *binder
+	tracker      tracker
+	sender       sender
 }
 
 // handlePacket gives a packet its verdict. entry is that of its flow, or nil. The shard is locked.
-func (d *decider) handlePacket(p *Packet, j *job, entry *flowtable.Entry) {
+func (d *classifier) handlePacket(p *Packet, j *job, entry *flowtable.Entry) {
 	switch {
 	case d.view.isRedirected(p, j.key.Addr):
 		d.binder.serveRedirected(p, j, entry)
@@ -40,7 +40,7 @@ func (d *decider) handlePacket(p *Packet, j *job, entry *flowtable.Entry) {
 
 // handleWithoutEntry handles a packet whose flow is not in the table. isOrphan says that the flow was there, and that
 // its peer is gone.
-func (d *decider) handleWithoutEntry(p *Packet, j *job, isOrphan bool) {
+func (d *classifier) handleWithoutEntry(p *Packet, j *job, isOrphan bool) {
 	offloaded := d.engine.store.findOffloaded(d.binder, j)
 	switch {
 	case offloaded != nil:
@@ -58,12 +58,12 @@ func (d *decider) handleWithoutEntry(p *Packet, j *job, isOrphan bool) {
 }
 
 // continueFlow handles a packet of a flow in the table.
-func (d *decider) continueFlow(p *Packet, j *job, entry *flowtable.Entry) {
-	// All other packets mean nothing to the rescuer, and finding their binding would take time.
+func (d *classifier) continueFlow(p *Packet, j *job, entry *flowtable.Entry) {
+	// All other packets mean nothing to the redispatcher, and finding their binding would take time.
 	isSYNForPeer := hostOf(entry) != ThisHost && isSYN(j.hdr)
 	isSupervised := entry.Flags()&flagRelayed != 0 && stateOf(entry) == flowstate.Embryonic
 	if isSYNForPeer || isSupervised {
-		if isConsumed := d.rescuer.inspectRequest(p, j, d.findBinding(j, entry)); isConsumed {
+		if isConsumed := d.redispatcher.inspectRequest(p, j, d.findBinding(j, entry)); isConsumed {
 			return
 		}
 	}
@@ -77,18 +77,18 @@ func (d *decider) continueFlow(p *Packet, j *job, entry *flowtable.Entry) {
 
 // continueOffloadedFlow handles a packet of a flow that the kernel forwards. The kernel passes one up only if the engine
 // has to see it, as it must a repeated SYN or a new QUIC ID.
-func (d *decider) continueOffloadedFlow(p *Packet, j *job, b *binding) {
+func (d *classifier) continueOffloadedFlow(p *Packet, j *job, b *binding) {
 	if d.balancer.QUIC {
 		d.placer.recordID(p, j, b.Peer, b.IDLen)
 	}
-	if isConsumed := d.rescuer.inspectRequest(p, j, b); !isConsumed {
+	if isConsumed := d.redispatcher.inspectRequest(p, j, b); !isConsumed {
 		d.binder.sendByBinding(p, j, b)
 	}
 }
 
 // mustReschedule reports whether a flow is to leave a host that fails. A handshake with a peer is not meant, since the
-// rescuer moves that.
-func (d *decider) mustReschedule(j *job, entry *flowtable.Entry) bool {
+// redispatcher moves that.
+func (d *classifier) mustReschedule(j *job, entry *flowtable.Entry) bool {
 	if stateOf(entry) == flowstate.LocalPending {
 		// It may be local for lack of peers, as when the router starts. The Offload passes a repeated SYN on only if
 		// this host has not replied to it, so no client gets two SYN-ACKs.

@@ -90,7 +90,7 @@ func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, h
 	}
 	if peer, canGo := pl.findUsable(j, host); canGo {
 		// A guess moves no client. It only lets the engine notice sooner that the peer ignores this SYN.
-		return placement{peer: peer, isSupervised: pl.guessAbout(j, peer) == choice.NoHandshake}, true
+		return placement{peer: peer, isSupervised: pl.ejectionOf(j, peer) == choice.NoHandshake}, true
 	}
 	return placement{outcome: delayed}, host.Awaited
 }
