@@ -121,6 +121,18 @@ func (s *service) objectID(dst *header.Addr, port uint16) uint64 {
 
 func (c *balancer) isPersistent() bool { return c.Persistence > 0 }
 
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow. A monitoring
+// system is such a direct client.
+func (c *callState) isDirect(j *job) bool {
+	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
+	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
+	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+}
+
+func (c *balancer) listsAsDirect(client netip.Addr) bool {
+	return slices.ContainsFunc(c.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
+}
+
 // localHasFlag reports whether the snapshot gives this host a flag.
 func (c *balancer) localHasFlag(flag lb.Flags) bool {
 	return c.self >= 0 && c.snap.Hosts[c.self].Flags&flag != 0

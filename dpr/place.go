@@ -34,8 +34,6 @@ const (
 	delayed          // the packet is dropped, since a host will soon be there when the client repeats it
 )
 
-func (at placement) hasHost() bool { return at.outcome == placed || at.outcome == onTrial }
-
 // A placer chooses hosts for flows. It gives no packet a verdict, and adds or deletes no flow.
 type placer struct{ *callState }
 
@@ -115,19 +113,6 @@ func (pl placer) placeAgain(j *job, tried excludedHosts, prefers preference) (pe
 		return peer, true
 	}
 	return ThisHost, canTryLocal
-}
-
-// A direct client means the very host that it dials, as a monitoring system does.
-
-// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
-func (c *callState) isDirect(j *job) bool {
-	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
-	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
-	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
-}
-
-func (c *balancer) listsAsDirect(client netip.Addr) bool {
-	return slices.ContainsFunc(c.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
 }
 
 // ListsAsDirect reports whether a service lists a client as direct.

@@ -12,6 +12,9 @@ import (
 // excludedHosts are those that a flow must not go to, such as those that were tried already. ThisHost may be one.
 type excludedHosts []PeerID
 
+// hasHost reports whether the flow is served, and neither refused nor delayed.
+func (at placement) hasHost() bool { return at.outcome == placed || at.outcome == onTrial }
+
 // placeByLoad decides about a flow whatever became of its client's others.
 func (pl placer) placeByLoad(j *job) placement {
 	at := pl.placeByPolicy(j)
