@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -95,6 +96,7 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 // Peers may keep coming with new addresses. Old addresses are forgotten, unless flows use
 // them.
 func TestAddressesThatChangeForEver(t *testing.T) {
+	skip.Long(t, "it uses up a whole range of numbers")
 	b := newFixture(t, dpr.Config{})
 	b.choose("self")
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
@@ -121,6 +123,7 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 
 // Peers and services may keep coming with new names. Old ones are forgotten, unless flows or gauges use them.
 func TestNamesThatChangeForEver(t *testing.T) {
+	skip.Long(t, "it uses up a whole range of numbers")
 	b := newFixture(t, small)
 	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
 	early := b.Live("late", "web")

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // closedLinger is the time after which nothing is left of a closed connection, whose port stays reserved for a minute.
@@ -230,6 +231,7 @@ func TestForgetEnded(t *testing.T) {
 
 // A proxy makes 100,000 short connections in ten seconds, to three frontends, beside one that stays.
 func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
+	skip.Long(t, "it uses up a whole range of numbers")
 	x := newNATFixture(t, dpr.Config{MaxFlows: 1 << 17}, false)
 	lasting := x.dial(viaL2, client).accept()
 	x.choose("self")

@@ -9,10 +9,12 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 func TestMain(m *testing.M) {
+	skip.SpareProcessors()
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 	goleak.VerifyTestMain(m)
 }

@@ -17,6 +17,7 @@ import (
 
 // Every run of every scenario file can start.
 func TestScenarioFiles(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Chdir("../..") // the files name their plots from the top of the tree
 	files, err := filepath.Glob("examples/simulate/scenarios/*.json")
 	require.NoError(t, err)

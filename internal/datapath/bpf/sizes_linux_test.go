@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // newFullSizeRig returns a rig whose maps have their true sizes, and stay pinned.
@@ -116,6 +117,7 @@ func TestInheritedSizeIsNotCrowded(t *testing.T) {
 }
 
 func TestLRUMapsOnePastTheirLimit(t *testing.T) {
+	skip.Long(t, "it fills maps packet by packet")
 	t.Parallel()
 	k := newRunner(t, 0)
 	s := k.addrsOf(0)

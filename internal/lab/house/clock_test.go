@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // clockless lists the packages that get the time as an argument, so that a test or a
@@ -98,6 +100,7 @@ func clockUses(f *ast.File) (uses []string) {
 
 // A panic in one of the library's goroutines must not end the program, so package panics starts them all.
 func TestLibraryCatchesPanicsOfItsGoroutines(t *testing.T) {
+	skip.Long(t, "it reads the whole tree")
 	exempt := map[string]string{
 		"./internal/util/panics/panics.go": "it starts them",
 		"./dpr/node/node.go":               "the supervisor is who learns of panics",

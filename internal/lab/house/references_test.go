@@ -12,11 +12,14 @@ import (
 	"testing/fstest"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Comments and documents name only what exists, as far as referenceKinds can tell a name from prose. A single word in a
 // comment is not checked unless it is a doc link, and neither are the names in other modules.
 func TestReferencesResolve(t *testing.T) {
+	skip.Long(t, "it reads the whole tree")
 	report(t, readIndex(t, os.DirFS(root), modulePath(t), topNames(t)).findBroken())
 }
 

@@ -3,6 +3,7 @@ package house
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -15,6 +16,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -89,7 +91,7 @@ func eachNamedFile(t *testing.T, mode parser.Mode, fn func(pkg, name string, f *
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go"):
 			return nil
 		}
-		f, err := parser.ParseFile(token.NewFileSet(), path, nil, mode|parser.SkipObjectResolution)
+		f, err := parseOnce(path, mode)
 		if err != nil {
 			return err
 		}
@@ -127,4 +129,15 @@ func addNeeded(t *testing.T, g graph, module string) {
 			g[pkg.ImportPath] = pkg.Imports
 		}
 	}
+}
+
+// parsed has the results of parseOnce, by its arguments.
+var parsed sync.Map
+
+// parseOnce parses a file. All rules share the result, so none may change it.
+func parseOnce(path string, mode parser.Mode) (*ast.File, error) {
+	parse, _ := parsed.LoadOrStore(fmt.Sprint(path, " ", mode), sync.OnceValues(func() (*ast.File, error) {
+		return parser.ParseFile(token.NewFileSet(), path, nil, mode|parser.SkipObjectResolution)
+	}))
+	return parse.(func() (*ast.File, error))()
 }

@@ -10,10 +10,12 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
 func TestMain(m *testing.M) {
+	skip.SpareProcessors()
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 	goleak.VerifyTestMain(m)
 }

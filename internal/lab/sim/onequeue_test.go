@@ -4,11 +4,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // TestOneQueue checks the single queue against a formula, and against a single host with as
 // many slots, which is equivalent.
 func TestOneQueue(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Parallel()
 	sc := Scenario{Hosts: 5, Slots: 4, Load: 0.9, Length: 30_000}
 	r, err := OneQueue(sc)

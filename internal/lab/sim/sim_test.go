@@ -46,6 +46,7 @@ func erlangB(n int, a float64) float64 {
 
 // TestClosedForms checks the simulator against queues with known solutions.
 func TestClosedForms(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Parallel()
 	alone := Scenario{Hosts: 1, Policy: "stay", Length: 100_000, Warm: 2000, Seed: 3}
 	tests := []struct {
@@ -92,6 +93,7 @@ func TestErlangLoss(t *testing.T) {
 // TestLittle checks L = λW in all kinds of clusters. Connections that cross the borders of
 // the counted time make a small difference.
 func TestLittle(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Parallel()
 	for _, sc := range skip.Variants(t, []Scenario{
 		{Hosts: 10, Period: 1},

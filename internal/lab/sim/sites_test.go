@@ -4,11 +4,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Thirty hosts are at three sites, 30 ms apart. For ten seconds the first site gets 1.6 times what it can serve.
 // Each host has more near peers than it watches.
 func TestOverloadedSiteSpillsOver(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Parallel()
 	measure := func(policy string, from, to float64) (r Result, spilled float64) {
 		r = run(t, Scenario{

@@ -7,6 +7,7 @@ import (
 	"hash/crc32"
 	"os"
 	"os/exec"
+	"runtime"
 	"slices"
 )
 
@@ -105,4 +106,12 @@ func Size[T any](short, long T) T {
 func Variants[T any](t TB, all ...T) []T {
 	i := crc32.ChecksumIEEE([]byte(t.Name())) % uint32(len(all))
 	return Size(all[i:i+1], all)
+}
+
+// SpareProcessors makes a short run use one processor. Clusters on the simulated clock switch goroutines all the time,
+// and a second processor would mostly spin, while other packages' tests wait for it.
+func SpareProcessors() {
+	if Short() {
+		runtime.GOMAXPROCS(1)
+	}
 }

@@ -16,7 +16,7 @@ import (
 func TestRelayedReportsAreNotLate(t *testing.T) {
 	for _, size := range []int{3, 5, 9, 16, 32, 64, 100} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
-			if size > 16 {
+			if size > 9 {
 				skip.Long(t, "plays a large cluster")
 			}
 			synctest.Test(t, func(t *testing.T) {

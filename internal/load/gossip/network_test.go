@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -26,9 +25,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Goroutines in synctest wait for each other all the time, so a second processor mostly spins. Long runs keep
-// all processors, to cover parallel execution.
-func init() { runtime.GOMAXPROCS(skip.Size(1, runtime.GOMAXPROCS(0))) }
+func init() { skip.SpareProcessors() }
 
 // network is an internet in memory. It carries datagrams and streams between addresses, and
 // a test can cut it.

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func small(strategy string) Scenario {
@@ -23,6 +25,7 @@ func run(t *testing.T, sc Scenario) Result {
 
 // All strategies get the same viewers, and the plan loses the fewest.
 func TestPlanLosesLeast(t *testing.T) {
+	skip.Long(t, "it simulates many clients")
 	t.Parallel()
 	best := run(t, small("plan"))
 	require.Less(t, best.LostShare(), 0.1)
