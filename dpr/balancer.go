@@ -121,12 +121,9 @@ func (s *service) objectID(dst *header.Addr, port uint16) uint64 {
 
 func (c *balancer) isPersistent() bool { return c.Persistence > 0 }
 
-// isDirect reports whether a flow's client means this host, so that no other host may serve the flow. A monitoring
-// system is such a direct client.
-func (c *callState) isDirect(j *job) bool {
-	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
-	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
-	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+// mayWaitForRouter reports whether the wait that began with the end of this host's last router may go on.
+func (c *callState) mayWaitForRouter() bool {
+	return c.engine.epoch.Add(c.now).Before(c.balancer.WaitUntil)
 }
 
 func (c *balancer) listsAsDirect(client netip.Addr) bool {

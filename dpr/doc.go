@@ -65,7 +65,8 @@ package dpr
 //	classify.go *         classifier      sorts the packets for a service: of a known flow, or the first of a new one
 //	related.go            relatedHandler  handles the other packets: peers' replies, ICMP errors, fragments
 //	replies.go                            follows and translates the replies of this host's servers
-//	handshake.go          redispatcher    revises the choice of a host until the handshake is complete
+//	handshake_udp.go      redispatcher    revises the choice of a host that refuses a new UDP flow
+//	handshake.go                          revises the choice of a host until the handshake is complete
 //	handshake_parking.go                  holds a SYN that reuses the ports of a connection to a draining peer
 //	open.go *             opener          has a new flow placed, saves its SYN, and has it bound
 //	place.go *            placer          chooses the host: the dialled one for a direct client, or else as follows
@@ -102,8 +103,8 @@ package dpr
 //  1. roster.mu, which is held while the devices learn of new peers. So their SetPeers must not call the engine.
 //  2. Engine.mu, which guards changes of the view and which packets never take; or sweep.mu, which nobody waits for.
 //  3. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
-//  4. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
-//     readyQueue.
+//  4. A shard of the NAT table or of the templates, or the lock of the handshakes, a refusal, the queries, the
+//     sampler or a readyQueue.
 //  5. A shard of the QUIC IDs.
 //
 // The engine waits for nothing under a lock that packets need. A call of a Steering or an Offload may ask the kernel, and

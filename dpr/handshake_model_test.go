@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -248,6 +249,7 @@ func (c *changingCluster) checkCounts(*rapid.T) {
 // Whatever changes during a handshake, a SYN goes to no peer twice and to at most four, and a connection stays with the
 // host that has accepted it.
 func TestHandshakeModel(t *testing.T) {
+	skip.Long(t, "it plays many random histories")
 	rapid.Check(t, func(rt *rapid.T) {
 		c := newCluster(t, rt)
 		rt.Repeat(map[string]func(*rapid.T){

@@ -167,24 +167,37 @@ func (s *progress) noteClientsSYN() {
 	}
 }
 
-// A resetMark tells the entry host why a SYN got a reset. It is the reset's window, which means nothing otherwise (RFC
-// 9293, section 3.10.7.3).
-type resetMark uint16
+// A refusalMark tells the entry host why a flow was refused. It is the window of a reset, which means nothing otherwise
+// (RFC 9293, section 3.10.7.3), or the unused field of a "port unreachable".
+type refusalMark uint16
 
 const (
-	unmarked   resetMark = 0
-	noListener resetMark = 0xca80
-	byFirewall resetMark = 0xca82
+	unmarked   refusalMark = 0
+	noListener refusalMark = 0xca80
+	byFirewall refusalMark = 0xca82
 )
 
-func markOf(p *Packet, h *header.Packet) resetMark {
-	if !refusesSYN(h) {
-		return unmarked
+func markOf(p *Packet, h *header.Packet) refusalMark {
+	mark := unmarked
+	switch {
+	case refusesSYN(h):
+		mark = refusalMark(header.TCP(p.Bytes()[h.L4:]).Window())
+	case h.IsPortUnreachable(p.Bytes()):
+		mark = refusalMark(header.ICMP(p.Bytes()[h.L4:]).Unused())
 	}
-	if mark := resetMark(header.TCP(p.Bytes()[h.L4:]).Window()); mark == noListener || mark == byFirewall {
+	if mark == noListener || mark == byFirewall {
 		return mark
 	}
 	return unmarked
+}
+
+// setMark marks a reset or a "port unreachable".
+func setMark(p *Packet, h *header.Packet, mark refusalMark) {
+	if h.IsICMPError() {
+		header.ICMP(p.Bytes()[h.L4:]).SetUnused(uint16(mark))
+		return
+	}
+	h.SetWindow(p.Bytes(), uint16(mark), p.GSO.NeedsCsum)
 }
 
 // refusesSYN reports whether a segment is the reset with which a stack refuses a SYN (RFC 9293, section 3.10.7.1).

@@ -195,3 +195,59 @@ func cutPayload(p *Packet, h *header.Packet, data []byte) {
 	p.GSO.Type = GSONone
 	p.GSO.Size = 0
 }
+
+// A refusal lists the peers that have refused a UDP flow.
+type refusal struct {
+	peers [maxTries]PeerID
+	count int
+}
+
+func (r *refusal) hosts() excludedHosts { return r.peers[:r.count] }
+
+func (r refusal) with(peer PeerID) refusal {
+	if r.count < len(r.peers) {
+		r.peers[r.count] = peer
+		r.count++
+	}
+	return r
+}
+
+const (
+	// refusalTime is how long a refusal counts. A resolver repeats its query after 5 s.
+	refusalTime = 10 * time.Second
+	// maxRefusals is enough for the moment until a health check notices that the server is gone.
+	maxRefusals = 1024
+)
+
+// A refusalTable has the latest refusals, by the hashes of their flows. A new one may replace another, whose flow is
+// then placed like a new one.
+type refusalTable [maxRefusals]struct {
+	hash atomic.Uint64 // written under mu, so that other flows need not lock
+
+	mu      sync.Mutex
+	refusal refusal
+	at      time.Duration // on the engine's clock
+}
+
+// find returns the zero refusal if a flow has none.
+func (t *refusalTable) find(hash uint64, now time.Duration) refusal {
+	slot := &t[hash%maxRefusals]
+	if slot.hash.Load() != hash {
+		return refusal{}
+	}
+	slot.mu.Lock()
+	defer slot.mu.Unlock()
+	if slot.hash.Load() != hash || now-slot.at >= refusalTime {
+		return refusal{}
+	}
+	return slot.refusal
+}
+
+func (t *refusalTable) store(hash uint64, r refusal, now time.Duration) {
+	slot := &t[hash%maxRefusals]
+	slot.mu.Lock()
+	defer slot.mu.Unlock()
+	slot.hash.Store(hash)
+	slot.refusal = r
+	slot.at = now
+}

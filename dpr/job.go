@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
@@ -92,4 +93,12 @@ func flowRecordOf(j *job) FlowRecord {
 		ISN:     h.Seq,
 		Path:    flowcount.PathIndex(j.key.Addr),
 	}
+}
+
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow. A monitoring
+// system is such a direct client.
+func (c *callState) isDirect(j *job) bool {
+	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
+	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
+	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
 }

@@ -47,8 +47,16 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 		stripSYNData(p, j.hdr)
 	}
 
+	// If a persistent client's host has only failed this SYN, the client stays bound to it. But its other connections
+	// must get the same substitute.
+	isRetry := s.numTries > 0
+	isSubstitute := false
+	if s.movesClient || isRetry {
+		isSubstitute = o.placer.proposeHost(j, peer)
+	}
+
 	// A persistent client moves to another host when its ACK comes, so that must be seen.
-	mayMoveClient := s.movesClient && o.placer.proposeHost(j, peer)
+	mayMoveClient := s.movesClient && isSubstitute
 	needsSupervision := isSupervised || mayMoveClient || o.placer.mayBeGuest(j, peer)
 	isRelayed := needsSupervision && o.view.canSupervise(peer)
 
@@ -81,7 +89,7 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	hasSessionHere := !j.service.isFailing(o.view, ThisHost) && o.engine.store.hasReplied(o.binder, j)
 	at := placement{peer: ThisHost}
 	if !hasSessionHere {
-		at = o.placer.placeFlow(p, j)
+		at = o.placeDatagram(p, j)
 	}
 	if !at.hasHost() {
 		o.turnAway(p, j, at.outcome)
@@ -101,6 +109,17 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
 		udpFlow{entry}.set(udpIDLen, j.idLen)
 	}
+}
+
+// placeDatagram decides about a UDP flow that is new, or that a peer has just refused.
+func (o *opener) placeDatagram(p *Packet, j *job) placement {
+	if refused := o.engine.refusals.find(*j.hash, o.now); refused.count > 0 {
+		if peer, found := o.placer.placeAgain(j, refused.hosts(), preferThisHost); found {
+			o.placer.proposeHost(j, peer)
+			return placement{peer: peer}
+		}
+	}
+	return o.placer.placeFlow(p, j)
 }
 
 // turnAway gives a packet its verdict if its flow has no host.

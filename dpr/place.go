@@ -47,6 +47,21 @@ func (pl placer) placeFlow(p *Packet, j *job) placement {
 		// that has failed.
 		return placement{outcome: rejected}
 	}
+	if !pl.balancer.Starting {
+		return pl.placeBalanced(p, j)
+	}
+	if pl.mayWaitForRouter() {
+		return placement{outcome: delayed}
+	}
+	// The host has failed open. A router that keeps crashing must not make the clients wait anew with each start.
+	if at := pl.placeBalanced(p, j); at.outcome != delayed {
+		return at
+	}
+	return placement{peer: ThisHost}
+}
+
+// placeBalanced decides about a new flow whose client means no particular host.
+func (pl placer) placeBalanced(p *Packet, j *job) placement {
 	if pl.balancer.QUIC {
 		if host, found := pl.followQUIC(p, j); found {
 			return placement{peer: host}

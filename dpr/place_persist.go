@@ -22,6 +22,9 @@ func (pl placer) placePersistent(j *job) placement {
 
 	var at placement
 	if slot.entry == nil {
+		if pl.balancer.TemplatesUnsynced && pl.mayWaitForRouter() {
+			return placement{outcome: delayed} // A peer may have the client's template.
+		}
 		at = pl.placeNewClient(j, &slot)
 	} else {
 		slot.touch(pl.millis)
@@ -82,11 +85,12 @@ func (pl placer) placeMovingClient(j *job, slot *templateSlot) placement {
 	return at
 }
 
-// followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the
+// followTemplate places a flow at the host that its client is bound to, which is nil if it is unknown. It fails if the
 // client has to move.
 func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, holds bool) {
 	if host == nil {
-		return at, false
+		// A new router has not heard of a peer whose router restarts, too.
+		return placement{outcome: delayed}, pl.mayWaitForRouter()
 	}
 	if peer, canGo := pl.findUsable(j, host); canGo {
 		// A guess moves no client. It only lets the engine notice sooner that the peer ignores this SYN.

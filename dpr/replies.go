@@ -35,6 +35,9 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 	case !isOwn:
 		// If an ICMP error about its SYN is dropped, the client repeats its SYN, and the entry host finds this host silent.
 		mustDrop = quotesSYN(p, h)
+		if h.IsPortUnreachable(p.Bytes()) && f.isUnrepliedUDP(&r.tuple) {
+			mark = noListener
+		}
 	case mark == noListener, flags&flagRelayed != 0: // this host is the entry host, and may give the SYN to a peer
 		mustDrop = f.redispatcher.inspectReply(&r.tuple, h, mark)
 	}
@@ -51,7 +54,7 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 	canTellEntryHost := !isOwn && entryHost != nil && !entryHost.noRelay
 	if mark != unmarked && canTellEntryHost {
 		r.nat = viaEntryHost
-		h.SetWindow(p.Bytes(), uint16(mark), p.GSO.NeedsCsum)
+		setMark(p, h, mark)
 	}
 	f.sender.translate(p, h, r)
 	return true
@@ -61,6 +64,17 @@ func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
 func quotesSYN(p *Packet, h *header.Packet) bool {
 	var quote header.Packet
 	return h.IsICMPError() && quote.ParseQuote(header.ICMP(p.Bytes()[h.L4:]).Body()) == header.OK && isSYN(&quote)
+}
+
+// isUnrepliedUDP reports whether a flow that this host serves is a UDP flow that its server has never answered.
+func (f *relatedHandler) isUnrepliedUDP(outer *flowtable.Key) bool {
+	shard, entry := f.engine.table.Find(outer)
+	defer shard.Unlock()
+	if entry == nil {
+		return false
+	}
+	isUDP := stateOf(entry) == flowstate.UDPNew || stateOf(entry) == flowstate.UDPFlow
+	return isUDP && udpFlow{entry}.isUnreplied()
 }
 
 // trackReply updates a flow by its server's packet, and reports whether that refuses a SYN.
@@ -138,7 +152,7 @@ func (f *relatedHandler) adoptAnsweredFlow(h *header.Packet) {
 }
 
 // findCauseOfRefusal returns why this host has refused a SYN. If a server would have got the SYN, it was a firewall.
-func (f *relatedHandler) findCauseOfRefusal(inner *flowtable.Key) resetMark {
+func (f *relatedHandler) findCauseOfRefusal(inner *flowtable.Key) refusalMark {
 	if s := f.engine.cfg.Steering; s != nil && s.HasListener(f.view.innerTuple(inner)) {
 		return byFirewall
 	}

@@ -24,7 +24,7 @@ import (
 //  3. The host stops redirecting, and waits until neither its servers nor redirected connections need the router
 //     (awaitUnneeded). Connections that would not survive are ended as soon as they are idle, here and on the peers.
 //     Those that would survive are left alone, and awaited only for lingerTime. If there is a successor, neither this
-//     step nor step 2 waits for the servers.
+//     step nor step 2 waits for the servers, and the host goes on redirecting.
 //  4. It closes its QUIC sockets (endQUIC), unless a successor takes over their flows.
 //  5. The router takes leave (takeLeave). If connections would not survive and no restart is expected (mustReset), the
 //     router resets those that are left, busy or not. Then it ends, and a successor can start its own.
@@ -100,6 +100,7 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	if ctx.Err() != nil {
 		return
 	}
+	r.locked(func() { r.wait.isFrozen = true })
 	r.drainMore(StopServing)
 	isUDPMoving := n.moveUDPFlows(r)
 	if n.sockets.hasListeners() {
@@ -123,7 +124,6 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 		}
 	}
 
-	r.drainMore(StopRedirecting)
 	if n.awaitUnneeded(ctx, r) {
 		n.endQUIC(r)
 	}
@@ -135,7 +135,14 @@ func (n *Node) awaitUnneeded(ctx context.Context, r *router) bool {
 	lastNeeded := began
 	// A pass lists all sockets of several hosts, so the pause after it is longer by the time that it took.
 	var passTook time.Duration
-	for cadence.Sleep(ctx, drainPollInterval+passTook) {
+	for {
+		// Until a successor has the router, bound clients must go on reaching their hosts.
+		if !n.isHandingOver(r) && r.view.Load().drain&StopRedirecting == 0 {
+			r.drainMore(StopRedirecting)
+		}
+		if !cadence.Sleep(ctx, drainPollInterval+passTook) {
+			return false
+		}
 		passBegan := time.Now()
 		survives := n.wouldSurvive(r) // A successor may come or go at any time.
 
@@ -165,7 +172,6 @@ func (n *Node) awaitUnneeded(ctx context.Context, r *router) bool {
 		}
 		passTook = time.Since(passBegan)
 	}
-	return false
 }
 
 // windDownServers ends the idle connections that the node's listeners have accepted. It reports whether the router must

@@ -217,6 +217,7 @@ func (n *Node) setRouter(r *router, why error) {
 	n.table.Use(r.table)
 	r.servers = &n.servers
 	r.mustReset = func() bool { return n.mustReset(r) }
+	r.isFinal = func() bool { return n.isLeavingForGood() && !n.isHandingOver(r) }
 	r.Drain(n.drain)
 	for _, service := range n.sockets.services() {
 		n.updateServiceLocked(service)

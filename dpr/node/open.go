@@ -73,7 +73,7 @@ type routerParts struct {
 	closers      []func() error                // the other parts of the system, in opening order
 	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
-	removeGuard  func() error                  // ends SuppressResets; nil without a kernel
+	lowerGuard   func(to guardStage) error     // ends SuppressResets; nil without a kernel
 }
 
 // canHold reports whether the datapath can hold packets. Without that, a takeover would reset the connections

@@ -36,6 +36,7 @@ type router struct {
 	// The node replaces these before Run.
 	servers   *serverSet  // the servers that Node.Serve runs
 	mustReset func() bool // whether redirected connections are to be reset when this router ends
+	isFinal   func() bool // whether no router is expected to follow this one
 
 	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
 	lag          lag
@@ -50,11 +51,13 @@ type router struct {
 	membership      *cluster.Machine
 	pendingRequests []cluster.Request // what the machine has asked for, and the loop has not started yet
 	wiring          wiring
-	tableFull       bool // the NAT table is full
-	noTakeover      bool // this host must not or cannot take over, as its reports say
-	blocked         bool // no packets reach the router
-	bridged         bool // a frontend is on a bridge, so clients on its network may be this host's guests
-	ended           bool // Run is shutting down
+	wait            restartWait
+	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
+	tableFull       bool                 // the NAT table is full
+	noTakeover      bool                 // this host must not or cannot take over, as its reports say
+	blocked         bool                 // no packets reach the router
+	bridged         bool                 // a frontend is on a bridge, so clients on its network may be this host's guests
+	ended           bool                 // Run is shutting down
 
 	fillingTables fillingTables
 }
@@ -92,12 +95,13 @@ type view struct {
 	drain   Drain
 
 	// The rest is what the last rebuild of the pickers has found.
-	exclusions    []checks.Exclusion       // which hosts get no new connections, and why
-	udpDrains     []udpDrain               // the hosts that must give up the UDP flows which they have never answered
-	awaited       []string                 // the hosts for which new flows would wait
-	servable      []string                 // the services whose new flows this host can serve
-	persistence   map[string]time.Duration // by persistent service, how long the engine keeps a client bound
-	hasUsablePeer bool                     // a peer may get new connections of some service
+	exclusions  []checks.Exclusion       // which hosts get no new connections, and why
+	udpDrains   []udpDrain               // the hosts that must give up the UDP flows which they have never answered
+	awaited     []string                 // the hosts for which new flows would wait
+	needRouter  []string                 // the services whose new flows the kernel must not simply serve
+	renewsWait  bool                     // these flows are to wait if this router ends now
+	persistence map[string]time.Duration // by persistent service, how long the engine keeps a client bound
+	withPeer    []string                 // the services whose new flows a peer may get
 }
 
 // locked calls f under mu. Even a panic in f releases the lock, for which the program's calls may be waiting.
@@ -154,10 +158,12 @@ func assembleRouter(cfg Config, parts routerParts) (*router, error) {
 		inbox:       newInbox(),
 	}
 	r := &router{
-		components: c,
-		wiring:     wiring{components: c},
-		servers:    new(serverSet),
-		mustReset:  func() bool { return false },
+		components:   c,
+		wiring:       wiring{components: c},
+		servers:      new(serverSet),
+		mustReset:    func() bool { return false },
+		isFinal:      func() bool { return false },
+		listensUntil: make(map[string]time.Time),
 	}
 	r.membership = r.newMembership()
 	r.current.Store(first)
@@ -245,6 +251,7 @@ func (r *router) applyFirstState(first *setup) error {
 	// takeovers that the previous router has left.
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{inherited})
+	r.inheritWait(first)
 
 	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
 	r.wiring.applied.Services = first.endpoints()
@@ -255,7 +262,13 @@ func (r *router) applyFirstState(first *setup) error {
 	if err := r.attachCounters(first); err != nil {
 		return err
 	}
-	return r.publishSelf(first)
+	if err := r.publishSelf(first); err != nil {
+		return err
+	}
+	if len(r.wait.starting) > 0 {
+		r.updatePickers(time.Now()) // Without constraints, the engine would serve the clients that wait.
+	}
+	return nil
 }
 
 // attachCounters gives the engine the datapath's connection counters of each service. Where there are none, the
@@ -315,6 +328,7 @@ func (r *router) Run(ctx context.Context) error {
 
 	<-working.Done()
 	workers.Wait()
+	r.bequeathWait()
 	r.takeLeave(context.WithoutCancel(ctx))
 	transport.Wait()
 	stopServing()

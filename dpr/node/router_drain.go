@@ -3,9 +3,13 @@ package node
 import (
 	"cmp"
 	"context"
+	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
@@ -71,6 +75,38 @@ func (l *loop) moveUnreplied(now time.Time) {
 			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout+l.travelTime(d.host))
 			defer cancel()
 			l.flows.MoveUnreplied(ctx, v.own, from, request)
+		})
+	}
+}
+
+// moveUnserved takes from the peers the UDP flows that they do not serve. A peer can have such flows if it has removed
+// their service or port before this host has heard of that.
+func (l *loop) moveUnserved(now time.Time) {
+	if now.Before(l.moveUnservedAt) {
+		return
+	}
+	l.moveUnservedAt = now.Add(releaseInterval)
+	current := l.current.Load()
+	for i, s := range slices.Concat(current.Services, current.formerServices) {
+		if s.Proto != dpr.UDP {
+			continue
+		}
+		isRemovedHere := i >= len(current.Services)
+		var peers []rpc.Target
+		for _, p := range l.view.Load().cluster.Peers {
+			isRemoved := isRemovedHere || frontends.FindService(p.Member, s.Name) == nil
+			if isRemoved && p.State == cluster.Alive && l.engine.Control().OpenFlows(p.ID, s.Name) > 0 {
+				peers = append(peers, rpc.Target{ID: p.ID, Addr: p.Node, Lane: rpc.ClientLane})
+			}
+		}
+		if len(peers) == 0 {
+			continue
+		}
+		request := flowsync.ReleaseRequest{Service: s.Name, Frontends: datapath.Frontends(l.wiring.applied.Services)}
+		l.calls.Go(l.ctx, func() {
+			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout+rpc.TravelTime(l.longestRoundTrip()))
+			defer cancel()
+			l.flows.MoveUnserved(ctx, peers, request)
 		})
 	}
 }

@@ -90,10 +90,12 @@ type loop struct {
 	applied       *cluster.Output // the last output that was applied
 	logged        *cluster.Output // the last output whose changes were logged
 	probed        *probe.Results  // what the probes had found at their last change
-	hasEndedGuard bool            // endGuard has begun to remove the guard against resets
+	guard         guardStage      // how much endGuard has left of the guard
 
 	lastUsed  map[string]time.Time      // when each peer in use last had a flow of this host
 	releaseAt map[hostService]time.Time // when to ask next for the UDP flows that were never answered
+
+	moveUnservedAt time.Time // when to ask next for the UDP flows of removed services
 }
 
 // runLoop runs the loop until ctx is done. Then it waits for the work in the background, and gives up the addresses
@@ -301,6 +303,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.refreshOwnReport()
 	l.measureWaits(now)
 	l.moveUnreplied(now)
+	l.moveUnserved(now)
 	l.outdatePaths()
 }
 
@@ -489,16 +492,19 @@ func (l *loop) applyPeerChange(was, p *cluster.Peer) {
 	}
 }
 
-// endGuard ends the effect of [SuppressResets], which keeps a booting host from resetting the connections that its
-// peers serve. That guard is needed until this host has synced for the first time, and so knows these connections.
+// A guardStage says what is left of the effect of [SuppressResets].
+type guardStage uint8
+
+const (
+	guardsAll guardStage = iota
+	guardsOnlyTCP
+	guardsNothing
+)
+
+// endGuard ends the effect of [SuppressResets], which keeps a booting host from harming the flows that its peers serve. That is
+// needed until this host has synced for the first time, and so knows these flows.
 func (l *loop) endGuard(out *cluster.Output) {
-	if l.hasEndedGuard || l.parts.removeGuard == nil {
-		return
-	}
-	// A host that hears no peer stops holding packets, too. But its switch port may only be late, so it keeps the
-	// guard, which ends by itself at its time limit.
-	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
-	if !slices.ContainsFunc(out.Peers, isAlive) {
+	if l.guard == guardsNothing || l.parts.lowerGuard == nil {
 		return
 	}
 	// The machine holds the packets to a frontend until the sync is over.
@@ -506,10 +512,19 @@ func (l *loop) endGuard(out *cluster.Output) {
 	if slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
 		return
 	}
-	l.hasEndedGuard = true
+	// A host that hears no peer stops holding packets, too. But its switch port may only be late, so it keeps the
+	// guard for TCP, which delays no client, and ends by itself at its time limit.
+	next := guardsOnlyTCP
+	if len(listAlive(out)) > 0 {
+		next = guardsNothing
+	}
+	if next == l.guard {
+		return
+	}
+	l.guard = next
 	l.calls.Go(l.ctx, func() {
-		if err := l.parts.removeGuard(); err != nil {
-			l.cfg.Logger.Warn("cannot remove the guard against resets at boot; if there is one, it ends by itself", "err", err)
+		if err := l.parts.lowerGuard(next); err != nil {
+			l.cfg.Logger.Warn("cannot remove the guard for the boot; if there is one, it ends by itself", "err", err)
 		}
 	})
 }

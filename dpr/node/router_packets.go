@@ -54,7 +54,7 @@ func (r *router) sendHeartbeat(now time.Time) {
 }
 
 // A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts
-// new flows of the services that this host can serve. Only when the router gets them again does it learn
+// new flows of the services that do not need the router. Only when the router gets them again does it learn
 // whether the flood is over.
 
 const (
@@ -94,8 +94,9 @@ func (l *lag) check(now time.Time, log *slog.Logger) (serveLocally bool) {
 	return serveLocally
 }
 
-// stayWithoutQuota is the policy of a router that is behind, and its picker. Like policies.Stay it never redirects, but
-// it is no lb.QuotaPicker. So the engine gets all SYNs, and learns from them whether it keeps up again.
+// stayWithoutQuota is the policy of a router that is behind or starting, and its picker. Like policies.Stay it never
+// redirects, but it is no lb.QuotaPicker. So the engine gets all SYNs, and can delay them, or learn from them whether it
+// keeps up again.
 type stayWithoutQuota struct{}
 
 func (p stayWithoutQuota) Build(*lb.Snapshot) lb.Picker { return p }

@@ -44,9 +44,9 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		exclusions     []checks.Exclusion
 		udpDrains      []udpDrain
 		awaited        []string
-		servable       []string
+		needRouter     []string
 		persistence    = make(map[string]time.Duration)
-		hasUsablePeer  bool
+		withPeer       []string
 		someUseNotices bool // a service has current notices
 		someUseReports bool // a service has redirected flows, and no current notices
 	)
@@ -59,12 +59,11 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		}
 		outcome := r.judge.Evaluate(s.forChecks(), snap, facts, now)
 		exclusions = append(exclusions, outcome.Exclusions...)
+		if outcome.HasEligiblePeer && !facts.Joining {
+			withPeer = append(withPeer, s.Name)
+		}
 		for i := range outcome.Verdicts {
 			host := &snap.Hosts[i]
-			isEligiblePeer := !host.IsLocal() && outcome.Verdicts[i].Eligible()
-			if isEligiblePeer && !facts.Joining {
-				hasUsablePeer = true
-			}
 			// A host that redirects nothing has nowhere to move its own flows.
 			mustKeepFlows := host.IsLocal() && facts.NoRedirects
 			if outcome.ReleasesUnreplied[i] && !mustKeepFlows {
@@ -72,20 +71,24 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			}
 		}
 
-		// The kernel does not know to which host a client is bound, so a persistent service never fails open.
-		canFailOpen := s.Persistence == 0 && outcome.LocalEligible
-		if canFailOpen {
-			servable = append(servable, s.Name)
-		}
 		constraints := &outcome.Constraints
-		constraints.Behind = isBehind && canFailOpen
+		r.wait.constrain(s.Name, &outcome, facts.Joining, now)
+		if s.isDryRun() {
+			outcome.NeedsRouter = constraints.LocalExcluded
+		}
+		if outcome.NeedsRouter || constraints.Starting {
+			needRouter = append(needRouter, s.Name)
+		} else {
+			constraints.Behind = isBehind
+		}
 		if s.Persistence > 0 {
 			persistence[s.Name] = s.Persistence
 			constraints.TemplatesUnsynced = r.templates.IsUnsynced()
 			constraints.QUIC = s.QUIC
 		}
 		awaited = append(awaited, r.findAwaited(constraints)...)
-		constraints.NoTrials = s.isDryRun() || facts.Joining || constraints.Behind
+		isListening := facts.Joining || r.isListening(s.Name, now)
+		constraints.NoTrials = s.isDryRun() || isListening || constraints.Behind
 
 		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)
 		switch {
@@ -95,19 +98,23 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			someUseReports = true
 		}
 
-		policy := r.choosePolicy(&s, facts, constraints.Behind)
+		policy := r.choosePolicy(&s, constraints, isListening || facts.NoRedirects)
 		err := r.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
 		if err != nil && r.loggedErrors.IsNew(err.Error(), now) {
 			r.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)
 		}
 	}
+	if !r.wait.isFrozen {
+		r.wait.bequest = needRouter
+	}
 	r.publish(func(v *view) {
 		v.exclusions = exclusions
 		v.udpDrains = udpDrains
 		v.awaited = awaited
-		v.servable = servable
+		v.needRouter = needRouter
+		v.renewsWait = !r.cfg.NoPin && !v.joining && r.wait.isOver(now)
 		v.persistence = persistence
-		v.hasUsablePeer = hasUsablePeer
+		v.withPeer = withPeer
 	})
 	return someUseNotices && !someUseReports
 }
@@ -128,16 +135,16 @@ func (r *router) findAwaited(c *choice.Constraints) (ids []string) {
 }
 
 // choosePolicy returns the policy that builds a service's picker. That is the configured one, unless this host must
-// not redirect at present. failsOpen says that the router is behind, and that this host can serve the service itself.
-func (r *router) choosePolicy(s *Service, facts *checks.Facts, failsOpen bool) lb.Policy {
+// not redirect at present.
+func (r *router) choosePolicy(s *Service, c *choice.Constraints, mustStay bool) lb.Policy {
 	configured := s.Policy
 	if inspector := r.cfg.inspector; inspector != nil {
 		configured = inspector.Choices.Recording(s.Name, configured)
 	}
 	switch {
-	case failsOpen:
+	case c.Behind, c.Starting:
 		return stayWithoutQuota{}
-	case facts.Joining || facts.NoRedirects:
+	case mustStay:
 		return policies.Stay{}
 	default:
 		return configured

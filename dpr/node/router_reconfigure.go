@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"time"
@@ -36,7 +37,35 @@ func (r *router) Reconfigure(cfg Config) error {
 	if err != nil {
 		return err
 	}
+	r.listenForSessions(old, next)
 	return r.replaceSetup(old, next)
+}
+
+// listenTime is how long a UDP service that is added by Reconfigure redirects nothing, like a router that joins. Its
+// server may have sessions, which the router would take for new flows. Those that send in this time stay here.
+const listenTime = 3 * time.Second
+
+// listenForSessions starts the listenTime of the UDP services that are about to get new endpoints. The caller holds mu.
+func (r *router) listenForSessions(old, next *setup) {
+	now := time.Now()
+	maps.DeleteFunc(r.listensUntil, func(_ string, until time.Time) bool { return !now.Before(until) })
+	for _, s := range next.Services {
+		if s.Proto == dpr.UDP && len(s.endpointsNotIn(old.endpoints())) > 0 {
+			r.listensUntil[s.Name] = now.Add(listenTime)
+		}
+	}
+	if len(r.listensUntil) > 0 {
+		r.updatePickers(now) // A service that only gets another port has a picker already.
+	}
+}
+
+// isListening reports whether a service listens for its server's sessions. A server that is down has none.
+func (r *router) isListening(service string, now time.Time) bool {
+	if !now.Before(r.listensUntil[service]) {
+		return false
+	}
+	health := r.monitor.Health(service)
+	return health.Healthy || health.Unchecked
 }
 
 // replaceSetup applies the next setup, and rolls back to the old one if any part rejects it.
@@ -193,8 +222,9 @@ func countRedirected(members []reports.Member, open map[string]map[string]int, s
 	}
 	id := reports.HashService(service)
 	for _, m := range members {
-		hasConns := func(s reports.ServiceReport) bool { return s.ID == id && s.Conns > 0 }
-		if m.Reported == reports.Draining && !slices.ContainsFunc(m.Services, hasConns) {
+		// A report leaves out a removed service, whose connections may well be open.
+		hasNone := func(s reports.ServiceReport) bool { return s.ID == id && s.Conns == 0 }
+		if m.Reported == reports.Draining && slices.ContainsFunc(m.Services, hasNone) {
 			sum -= open[m.ID][service]
 		}
 	}

@@ -58,6 +58,7 @@ func (r *router) handleCalls(mux *http.ServeMux) {
 	rpc.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {
 		return r.flows.Release(ctx, r.view.Load().own, request)
 	})
+	rpc.Handle(mux, flowsync.PathListUDP, r.flows.ListUDP)
 	r.templates.HandleCalls(mux)
 	if r.cfg.inspector != nil {
 		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, r.cfg.inspector.PeerHandler()))

@@ -41,7 +41,6 @@ func (r *router) Status() status.Status {
 	if !r.cfg.NoTakeover {
 		s.NoTakeover = r.standby.WhyUnable(&v.own.Config)
 	}
-	s.NoUsablePeer = !v.hasUsablePeer
 	s.SeparateFloating(r.cfg.Addr)
 	describeTargets(&s, &r.current.Load().Config)
 	s.Started = time.Unix(0, int64(r.incarnation))
@@ -78,14 +77,15 @@ func (r *router) Status() status.Status {
 	}
 	for _, service := range r.current.Load().Services {
 		s.Services[service.Name] = status.ServiceState{
-			Addrs:   slices.Clone(service.Addrs),
-			Backup:  slices.Clone(service.Backup),
-			Direct:  slices.Clone(service.Direct),
-			Conns:   r.usage.served(service.Name),
-			Waiting: r.notifier.Waiting(service.Name),
-			Waits:   r.notifier.Waits(service.Name, time.Minute),
-			DryRun:  r.describeDryRun(&service, s.Members),
-			Healthy: r.monitor.Health(service.Name).Healthy,
+			Addrs:        slices.Clone(service.Addrs),
+			Backup:       slices.Clone(service.Backup),
+			Direct:       slices.Clone(service.Direct),
+			Conns:        r.usage.served(service.Name),
+			Waiting:      r.notifier.Waiting(service.Name),
+			Waits:        r.notifier.Waits(service.Name, time.Minute),
+			DryRun:       r.describeDryRun(&service, s.Members),
+			NoUsablePeer: !slices.Contains(v.withPeer, service.Name),
+			Healthy:      r.monitor.Health(service.Name).Healthy,
 		}
 	}
 	s.NoStandby = s.FindObstacle(r.standby.SharesLink)
@@ -117,7 +117,7 @@ func (r *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
 // isReady reports whether a peer is usable. Without services there is nothing to use one for, so it need only be alive.
 func (r *router) isReady() bool {
 	v := r.view.Load()
-	if v.hasUsablePeer {
+	if len(v.withPeer) > 0 {
 		return true
 	}
 	hasServices := len(r.current.Load().Services) > 0

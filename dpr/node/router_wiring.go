@@ -98,7 +98,8 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	holds, released := w.listHolds(s, v.cluster)
 	next := datapath.State{
 		Services:   services,
-		Servable:   v.servable,
+		NeedRouter: v.needRouter,
+		RenewsWait: v.renewsWait,
 		Peers:      w.enginePeers,
 		Shared:     w.shared,
 		Keys:       s.keyring.Signers(),

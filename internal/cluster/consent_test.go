@@ -10,12 +10,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // The faults of TestSimulation are short. Here chance has minutes to hide a healthy host.
 func TestLossyHostClaimsNoHealthyOne(t *testing.T) {
-	skip.Long(t, "it plays many long stories")
 	for percent := 10; percent <= 90; percent += 20 {
 		for direction := range directions {
 			for hosts := 3; hosts <= 5; hosts++ {
@@ -63,7 +61,7 @@ func TestLossyHostIsUnreachableOnlyWhenItDies(t *testing.T) {
 // Reports are too few to show a bad link before chance hides its host for the first time.
 func TestHostWithLossyPathsKeepsItsAddressUntilItDies(t *testing.T) {
 	countTakeovers := func(lossyPeers ...string) (n int) {
-		for seed := range skip.Size[uint64](10, 100) {
+		for seed := range uint64(100) {
 			s := newStory(t, 3, func(w *world) { w.rng = rand.New(rand.NewPCG(seed, 0)) })
 			a := s.hosts[0]
 			a.lossOut = 70

@@ -184,7 +184,7 @@ func (w *world) step(h *host) {
 	r.out = r.machine.Step(in)
 	r.events, r.next = r.events[:0], w.now+int((r.out.Next.Sub(in.Now)+w.tick-1)/w.tick)
 	w.counts[steps]++
-	if w.trace != nil && formatOutput(before) != formatOutput(r.out) {
+	if w.trace != nil && !looksAlike(before, r.out) {
 		w.logf("    %s: %s", h.id, formatOutput(r.out))
 	}
 	w.checkPeerStates(h, before)
@@ -192,6 +192,15 @@ func (w *world) step(h *host) {
 	for i := range r.out.Requests {
 		w.startRequest(h, &r.out.Requests[i])
 	}
+}
+
+// looksAlike reports whether formatOutput would give the same text for two outputs, and costs far less.
+func looksAlike(a, b *cluster.Output) bool {
+	isSame := func(p, q cluster.Peer) bool {
+		return p.ID == q.ID && p.State == q.State && p.Takeover.Phase == q.Takeover.Phase &&
+			p.HasStandby == q.HasStandby && p.SyncFailed == q.SyncFailed
+	}
+	return setOf(a.Hold) == setOf(b.Hold) && slices.EqualFunc(a.Peers, b.Peers, isSame)
 }
 
 func formatOutput(out *cluster.Output) string {

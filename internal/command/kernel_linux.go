@@ -81,7 +81,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			return err
 		}
 		if left.Connections > 0 {
-			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", inspect.FormatConns(left.Connections))
+			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s. That counts the redirected flows of TCP and UDP.\n", inspect.FormatConns(left.Connections))
 		}
 		fmt.Fprintln(cmd.OutOrStdout(), "Nothing is left of a router on this host.")
 		return nil
@@ -106,7 +106,8 @@ func guardCommand() *cobra.Command {
 		Args:  cli.ArgCount(0, 0),
 		Long: `Run this at boot, after the firewall is loaded and before the network is up. An nftables rule then drops
 the resets from the services' TCP ports, until the router has learnt its connections from the peers, or until the
-timeout. Of the configuration it reads only the services' protocols and ports. Beside a running router it does nothing.`,
+timeout. Datagrams for the UDP ports are dropped, too, but for 15 s at most.
+Of the configuration it reads only the services' protocols and ports. Beside a running router it does nothing.`,
 	}
 	file := cli.ConfigFlag(cmd)
 	timeout := cmd.Flags().Duration("timeout", time.Minute, "how long to wait for the router")

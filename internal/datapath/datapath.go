@@ -30,8 +30,13 @@ type State struct {
 	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this host's own,
 	// and those of unreachable peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
-	// Servable names the services whose new flows this host can serve; see Datapath.FailOpen.
-	Servable []string
+	// NeedRouter names the services whose new flows the kernel must not simply serve. Datapath.FailOpen leaves them out.
+	// Without heartbeats they are dropped, so that their clients repeat them for the next router. That wait ends
+	// choice.MaxRestartTime after the last heartbeat that has renewed it, be it of this process or of an earlier one. A
+	// datapath that can outlive its router stays at Close if there are such services.
+	NeedRouter []string
+	// RenewsWait says that heartbeats renew that wait, since the router can place new flows.
+	RenewsWait bool
 	// Peers are the hosts that flows go to, and from whose addresses this host sends replies. They include dead hosts
 	// whose addresses were taken over, with ID 0. Flows to a peer that is left out
 	// end. One whose Mode is NoPath keeps its forwarding mode and MTU, also those of an earlier process.
@@ -65,6 +70,10 @@ func SpareNone(dpr.FlowKey, time.Duration) bool { return false }
 // FailOpenDuration is how long a call of Datapath.FailOpen lasts: three heartbeat periods.
 const FailOpenDuration = 750 * time.Millisecond
 
+// StaysForWait is what a datapath logs if it stays in the kernel only for State.NeedRouter.
+const StaysForWait = "the datapath stays in the kernel, so that new clients of some services wait a few seconds for the " +
+	`next router: if none follows, run "carom remove"`
+
 // MaxControlLen is the length, in bytes, up to which a client's data is taken for a message that gets no answer, such as
 // HTTP/2's WINDOW_UPDATE or a pong, also within TLS.
 const MaxControlLen = 48
@@ -80,6 +89,9 @@ type Datapath interface {
 	// HasInheritedFlows reports whether an earlier process has left its records of flows. Call it once the
 	// datapath is attached.
 	HasInheritedFlows() bool
+	// InheritedWait returns until when an earlier process has left the new flows of a service waiting, which may be in the
+	// past. It is zero unless that process had the service in State.NeedRouter. Call it once the datapath is attached.
+	InheritedWait(service string) time.Time
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again. An error that wraps os.ErrClosed says
 	// that the datapath or its device is gone, so that no call will succeed.
@@ -87,9 +99,10 @@ type Datapath interface {
 	// Run does the background work until ctx is done, which is not an error. Call it once.
 	Run(ctx context.Context) error
 	// Heartbeat is called four times a second while the router works. Without it the datapath fails open: the kernel
-	// serves new flows.
+	// serves new flows, except as State.NeedRouter says.
 	Heartbeat()
-	// FailOpen makes the kernel serve the new connections of State.Servable for FailOpenDuration. It does not block.
+	// FailOpen makes the kernel serve new flows for FailOpenDuration, except those of State.NeedRouter. It does
+	// not block.
 	FailOpen()
 	// SendProbe sends a TCP packet to its Peer in the given forwarding mode, whichever the peer's flows use. It pads
 	// the packet to the route's MTU, but to at most mtu bytes on the wire; with an mtu of 0 it does not pad. It fails

@@ -61,6 +61,9 @@ func (*EngineOnly) InheritedCheckpoint() []byte { return nil }
 // HasInheritedFlows implements Datapath. Without a kernel, nothing outlives the engine.
 func (*EngineOnly) HasInheritedFlows() bool { return false }
 
+// InheritedWait implements Datapath.
+func (*EngineOnly) InheritedWait(string) time.Time { return time.Time{} }
+
 // Apply implements Datapath. The engine has all of the state that matters.
 func (t *EngineOnly) Apply(s State) error {
 	if t.Capture != nil {

@@ -101,6 +101,11 @@ type Unserved struct {
 // Eligible reports whether the host may get new connections, at least of one frontend.
 func (v *Verdict) Eligible() bool { return v.Reason == None }
 
+// HasUnprobedPath reports whether one of the paths to the host has yet to be probed.
+func (v *Verdict) HasUnprobedPath() bool {
+	return slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed })
+}
+
 // Evaluate returns a verdict for each host of a service, in the same order. It ignores all guesses.
 func Evaluate(hosts []Host, udp bool) []Verdict {
 	verdicts := make([]Verdict, len(hosts))

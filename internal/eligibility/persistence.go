@@ -1,8 +1,9 @@
 package eligibility
 
 import (
-	"slices"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
 // A client that persistence binds to a host loses its session if it goes elsewhere. So it needs better reasons for
@@ -15,10 +16,6 @@ type PersistenceVerdict struct {
 	// ReturnsSoon says that those who cannot go there now should wait, since that is about to change.
 	ReturnsSoon bool
 }
-
-// maxRestartTime is how long clients wait for a host. That is enough for its router, or this one, to restart,
-// join and probe. Linux and Windows repeat a SYN after 7 s at the latest.
-const maxRestartTime = 6 * time.Second
 
 // Outages remembers since when the hosts of one service have not been fully eligible. The zero value is ready.
 type Outages struct {
@@ -52,11 +49,26 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 	return result
 }
 
+// MustRedirect reports whether some new flows have to go to a peer, whatever the load is: their clients may be bound to
+// it, or this host is to serve nobody. A peer whose router seems to restart counts, too.
+func MustRedirect(hosts []Host, verdicts []Verdict, prospects []PersistenceVerdict, isPersistent bool) bool {
+	var isUnfit, hasPeer bool
+	for i := range hosts {
+		if hosts[i].Local {
+			isOnlyStarting := verdicts[i].Reason == Joining || verdicts[i].Reason == Unchecked
+			isUnfit = !verdicts[i].Eligible() && !isOnlyStarting
+		} else if prospects[i].Usable || prospects[i].ReturnsSoon {
+			hasPeer = true
+		}
+	}
+	needsPeer := isPersistent || isUnfit
+	return needsPeer && hasPeer
+}
+
 // track returns a host's outage as of now, if it has one. It stores nothing.
 func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut bool) {
 	reason := v.Reason
-	hasUnprobedPath := slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed })
-	if v.Eligible() && hasUnprobedPath {
+	if v.Eligible() && v.HasUnprobedPath() {
 		reason = Unprobed
 	}
 	if reason == None {
@@ -67,7 +79,7 @@ func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut boo
 		o.since = now
 	}
 	lasted := now.Sub(o.since)
-	mayReturnSoon := !h.Unreachable && lasted < maxRestartTime && h.mayBeRestarting(reason, lasted)
+	mayReturnSoon := !h.Unreachable && lasted < choice.MaxRestartTime && h.mayBeRestarting(reason, lasted)
 	if !mayReturnSoon {
 		o.expired = true
 	}

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -306,6 +308,8 @@ func viewStop(s *status.Status) Stop {
 	isLeaving := s.Drain.NoRedirects
 	shouldRedirectAll := s.Drain.NoNewFlows && !isLeaving
 
+	stranded := listServicesWithoutPeer(s)
+
 	view := Stop{WouldBreak: served}
 	if whyNeeded != "" || isLeaving || s.ResetsAtStop {
 		view.WouldBreak += forwarded
@@ -315,12 +319,12 @@ func viewStop(s *status.Status) Stop {
 		view.Remaining = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), forwarded)
 	case forwarded > 0 && isLeaving:
 		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), forwarded)
-	case served > 0:
-		view.Remaining = "it serves " + FormatConns(served)
 	case shouldRedirectAll && hasDryRun(s):
 		view.Remaining = "it still gets the clients that dial it, since its policy is stay"
-	case shouldRedirectAll && s.NoUsablePeer && len(s.Services) > 0:
-		view.Remaining = "it still gets the clients that dial it, since no peer can serve them"
+	case shouldRedirectAll && len(stranded) > 0:
+		view.Remaining = fmt.Sprintf("it still gets the clients of %s that dial it, since no peer can serve them", strings.Join(stranded, " and "))
+	case served > 0:
+		view.Remaining = "it serves " + FormatConns(served)
 	}
 
 	switch {
@@ -336,6 +340,16 @@ func viewStop(s *status.Status) Stop {
 		view.Why = "no connection needs it"
 	}
 	return view
+}
+
+// listServicesWithoutPeer returns the services whose clients only this host can serve.
+func listServicesWithoutPeer(s *status.Status) (names []string) {
+	for _, name := range slices.Sorted(maps.Keys(s.Services)) {
+		if s.Services[name].NoUsablePeer {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // hasDryRun reports whether a service has the policy stay, with which even a draining host redirects nothing.

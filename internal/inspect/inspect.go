@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -180,6 +181,9 @@ func (in *Inspector) recordAndServe(ctx context.Context, inHost func(func() erro
 		if refused > before && s.Settings.Gossip {
 			refusingUntil = time.Now().Add(maxSeedRetry)
 		}
+		if hearsAllListed(&s) && s.Reports.Conflicts == 0 {
+			refusingUntil = time.Time{} // The sender has joined since, as after a change of the transport.
+		}
 		in.refusing.Store(refused > before || time.Now().Before(refusingUntil))
 		const minPause = historyStep / 4 // keeps two samples apart
 		untilNextStep := cadence.Wait(time.Now(), historyStep)
@@ -187,6 +191,12 @@ func (in *Inspector) recordAndServe(ctx context.Context, inHost func(func() erro
 			return
 		}
 	}
+}
+
+// hearsAllListed reports whether this host has peers, and hears all those that it lists or has ever heard.
+func hearsAllListed(s *status.Status) bool {
+	isSilent := func(m reports.Member) bool { return m.State >= reports.Stale }
+	return len(s.Members) > 1 && len(s.Unheard) == 0 && !slices.ContainsFunc(s.Members, isSilent)
 }
 
 // countRefused counts reports of listed peers with another cluster name, key or version, and those with an ID

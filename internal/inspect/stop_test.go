@@ -37,8 +37,8 @@ func TestStop(t *testing.T) {
 func TestDrainDoesNotEndWhileClientsStay(t *testing.T) {
 	s := &status.Status{Drain: status.Drain{NoNewFlows: true}, Services: map[string]status.ServiceState{"web": {}}}
 	require.Empty(t, viewStop(s).Remaining)
-	s.NoUsablePeer = true
-	require.Contains(t, viewStop(s).Remaining, "no peer can serve them")
+	s.Services["mail"] = status.ServiceState{NoUsablePeer: true}
+	require.Contains(t, viewStop(s).Remaining, "clients of mail that dial it, since no peer can serve them")
 	s.Services["web"] = status.ServiceState{DryRun: new(status.DryRun)}
 	require.Contains(t, viewStop(s).Remaining, "its policy is stay")
 }

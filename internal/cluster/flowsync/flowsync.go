@@ -33,6 +33,8 @@ const (
 	PathEnd = "/end"
 	// PathRelease asks a host that drains for the UDP flows that it has never answered; [Syncer.Release] responds.
 	PathRelease = "/release"
+	// PathListUDP asks a host for the UDP flows that it serves for the caller; [Syncer.ListUDP] responds.
+	PathListUDP = "/udp"
 )
 
 // QueryStats counts flow queries. An entry host sees only a client's packets, so it queries the serving

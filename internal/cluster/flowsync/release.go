@@ -4,10 +4,12 @@ import (
 	"context"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A ReleaseRequest names the flows that an entry host can place anew: those of a service at its frontends.
@@ -43,5 +45,49 @@ func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 		for _, client := range g.Clients {
 			s.engine.Control().UnbindFlow(dpr.FlowKey{Client: client, Frontend: g.Frontend}, host)
 		}
+	}
+}
+
+// ListUDP responds to a peer with the UDP flows that this host serves at some of that peer's frontends.
+func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) ([]Group, error) {
+	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)
+	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool { return f.Proto != dpr.UDP })
+	return groupFlows(flows), err
+}
+
+// MoveUnserved forgets the UDP flows of a service that are bound to one of the peers, although that peer does not have
+// them. A peer that has removed the service drops their datagrams, and nothing else would tell their clients. If a peer
+// does not respond, its flows stay until the next call.
+func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r ReleaseRequest) {
+	engine := s.engine.Control()
+	bound := make(map[string]map[dpr.FlowKey]bool)
+	for _, peer := range peers {
+		bound[peer.ID] = make(map[dpr.FlowKey]bool)
+	}
+	for f := range engine.DescribeFlows(time.Now()) {
+		if flows, isAsked := bound[f.Peer]; isAsked && f.Service == r.Service {
+			flows[f.FlowKey] = true
+		}
+	}
+
+	var asking panics.Group
+	defer asking.Wait()
+	for _, peer := range peers {
+		asking.Go(ctx, func() {
+			var served []Group
+			host := engine.PeerID(peer.ID)
+			if host == dpr.NoPeer || s.call(ctx, peer, PathListUDP, r.Frontends, &served) != nil {
+				return
+			}
+			unserved := bound[peer.ID]
+			for _, g := range served {
+				for _, client := range g.Clients {
+					delete(unserved, dpr.FlowKey{Client: client, Frontend: g.Frontend})
+				}
+			}
+			for flow := range unserved {
+				engine.UnbindFlow(flow, host)
+			}
+		})
 	}
 }

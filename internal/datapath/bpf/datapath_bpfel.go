@@ -181,6 +181,7 @@ type datapathRouter struct {
 	_             structs.HostLayout
 	Heartbeat     uint64
 	FailOpenUntil uint64
+	WaitUntil     uint64
 	HoldUntil     uint32
 	Bridged       uint32
 	NodeIfindex   uint32
@@ -203,7 +204,7 @@ type datapathService struct {
 	Ifindex        uint32
 	IfindexHasAddr uint32
 	TakenOver      uint32
-	Servable       uint32
+	NeedsRouter    uint32
 	SharedMtu      uint32
 	Gateway        datapathAddr
 	Netmask        datapathAddr

@@ -41,6 +41,7 @@ func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
 
 // NAT entries from their creation to their end. The parts share a runner, since loading the programs takes longer than all of them.
 func TestNATTable(t *testing.T) {
+	skip.Long(t, "it runs the programs on many packets")
 	t.Parallel()
 	k := newRunner(t, 0, func(cfg *Config) { cfg.MaxFlows = smallTable })
 	for i, family := range []string{"IPv4", "IPv6"} {

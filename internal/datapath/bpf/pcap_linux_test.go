@@ -10,12 +10,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/captures"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // TestDifferentialCaptures is TestDifferential for each file of the folder CAROM_CAPTURES, which is not part of
 // this tree. The servers in them are moved to the host's services.
 func TestDifferentialCaptures(t *testing.T) {
+	skip.Long(t, "it runs the programs on many packets")
 	files := captures.Require(t)
 	t.Parallel()
 	requireMixedTunnels(t)

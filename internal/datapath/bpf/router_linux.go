@@ -11,6 +11,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
 // A routerState is the map router_state, in shared memory: what this process tells the programs about itself.
@@ -18,6 +20,8 @@ type routerState struct {
 	shared *datapathRouter
 	origin uint64 // the programs' clock, in nanoseconds, at start
 	start  time.Time
+
+	renewsWait atomic.Bool // as in datapath.State
 }
 
 func (r *routerState) open(objects *datapathObjects) error {
@@ -61,7 +65,19 @@ func readClock(program *ebpf.Program) (uint64, error) {
 }
 
 // writeHeartbeat uses Go's clock, which needs no system call.
-func (r *routerState) writeHeartbeat() { atomic.StoreUint64(&r.shared.Heartbeat, r.now()) }
+func (r *routerState) writeHeartbeat() {
+	now := r.now()
+	atomic.StoreUint64(&r.shared.Heartbeat, now)
+	if r.renewsWait.Load() {
+		atomic.StoreUint64(&r.shared.WaitUntil, now+uint64(choice.MaxRestartTime))
+	}
+}
+
+// inheritWait goes on with the wait of an earlier process, and returns its end.
+func (r *routerState) inheritWait(earlier *datapathRouter) time.Time {
+	atomic.StoreUint64(&r.shared.WaitUntil, earlier.WaitUntil)
+	return r.start.Add(time.Duration(earlier.WaitUntil - r.origin))
+}
 
 // failOpen leaves SYNs to the kernel until a heartbeat that is later by d.
 func (r *routerState) failOpen(d time.Duration) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
@@ -29,6 +30,7 @@ func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	return new(datapath.EngineOnly).NewEngine(cfg)
 }
 
+func (idle) InheritedWait(string) time.Time                            { return time.Time{} }
 func (idle) HasInheritedFlows() bool                                   { return false }
 func (idle) InheritedCheckpoint() []byte                               { return nil }
 func (idle) Apply(datapath.State) error                                { return nil }

@@ -223,6 +223,14 @@ func (d *Device) Answered() (shortFlows, sessions TimesLeft, err error) {
 
 // listTimesLeft adds the elements of a set to flows.
 func (d *Device) listTimesLeft(flows TimesLeft, set string) error {
+	return d.listSet(set, func(f *family, key, attrs []byte) {
+		t := f.parseTuple(key)
+		flows[dpr.FlowKey{Client: t.Src, Frontend: t.Dst}] = timeLeft(attrs)
+	})
+}
+
+// listSet calls each with the elements that a set has in the tables of this version.
+func (d *Device) listSet(set string, each func(f *family, key, attrs []byte)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.released {
@@ -231,13 +239,10 @@ func (d *Device) listTimesLeft(flows TimesLeft, set string) error {
 	for _, f := range families {
 		state, err := f.inspectTable(d.nft)
 		if state == stamped {
-			err = f.listElements(d.nft, set, func(key, attrs []byte) {
-				t := f.parseTuple(key)
-				flows[dpr.FlowKey{Client: t.Src, Frontend: t.Dst}] = timeLeft(attrs)
-			})
+			err = f.listElements(d.nft, set, func(key, attrs []byte) { each(f, key, attrs) })
 		}
 		if err != nil {
-			return fmt.Errorf("UDP flows in table %s %s: %w", f.name, tableName, err)
+			return fmt.Errorf("set %s in table %s %s: %w", set, f.name, tableName, err)
 		}
 	}
 	return nil
@@ -331,7 +336,8 @@ func (d *Device) Heartbeat() {
 	cadence.Signal(d.heartbeatSent)
 }
 
-// FailOpen leaves the SYNs and unclaimed datagrams of State.Servable to the kernel, for 750 ms. It does not block.
+// FailOpen leaves SYNs and unclaimed datagrams to the kernel for 750 ms, except those of State.NeedRouter. It does not
+// block.
 func (d *Device) FailOpen() { d.sendSignal(failOpenPort) }
 
 // The destination ports of the signal packets that Heartbeat and FailOpen send.

@@ -12,21 +12,47 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// The guard keeps a booting host from resetting connections, whichever datapath its router is going to use. It is one
-// rule, which names neither addresses nor interfaces, since those may not exist yet.
+// The guard keeps a booting host from harming the flows that its peers serve, whichever datapath its router is going to
+// use. Its rules name neither addresses nor interfaces, since those may not exist yet.
 
-const guardTable = "carom_guard"
+const (
+	guardTable = "carom_guard"
+	// The guard ends for a port when the port's element of one of these sets expires.
+	setGuardedTCP = "tcp_ports"
+	setGuardedUDP = "udp_ports"
+	// maxDatagramHold limits the guard for UDP. Unlike that for TCP, it keeps new clients waiting.
+	maxDatagramHold = 15 * time.Second
+)
 
 var bothFamilies = &family{id: unix.NFPROTO_INET}
 
-// InstallGuard drops the resets that leave the calling thread's network namespace from some TCP ports, until
-// RemoveGuard is called or limit has passed. It replaces an earlier guard.
-func InstallGuard(ports []uint16, limit time.Duration) error {
-	const chain, set = "postrouting", "ports"
+// InstallGuard drops the resets that leave the calling thread's network namespace from some TCP ports, and the datagrams
+// that arrive for some UDP ports. That lasts until RemoveGuard is called or limit has passed, and for datagrams 15 s at
+// most. It replaces an earlier guard.
+func InstallGuard(tcpPorts, udpPorts []uint16, limit time.Duration) error {
 	var x transaction
 	t := x.table(bothFamilies, guardTable)
 	t.remove()
 	t.create()
+	t.addGuardedPorts(setGuardedTCP, tcpPorts, limit)
+	t.addGuardedPorts(setGuardedUDP, udpPorts, min(limit, maxDatagramHold))
+	t.suppressResets()
+	if len(udpPorts) > 0 {
+		t.holdDatagrams()
+	}
+
+	nft, err := dial(unix.NETLINK_NETFILTER)
+	if err == nil {
+		defer nft.close()
+		err = x.commit(nft)
+	}
+	if err != nil {
+		return fmt.Errorf("nftables (needs the module nf_tables, and for UDP nft_fib_inet): %w%s", err, remedy(err, "CAP_NET_ADMIN"))
+	}
+	return nil
+}
+
+func (t *table) addGuardedPorts(set string, ports []uint16, limit time.Duration) {
 	var elements [][]byte
 	for _, p := range ports {
 		elements = append(elements, element(big.AppendUint16(nil, p)))
@@ -34,31 +60,45 @@ func InstallGuard(ports []uint16, limit time.Duration) error {
 	timeout := durationAttr(unix.NFTA_SET_TIMEOUT, max(limit, minSetTimeout))
 	id := t.addSet(set, nftables.TypeInetService, unix.NFT_SET_TIMEOUT, timeout, sizeAttr(1<<16))
 	t.addElements(set, id, elements)
+}
+
+func (t *table) suppressResets() {
+	const chain = "postrouting"
 	// The reset of a container has the service's port only after address translation.
 	t.addHook(chain, unix.NF_INET_POST_ROUTING, math.MaxInt32-2)
 	// Health checks need the resets on loopback, and the router replies to probes with resets of its own.
 	leavesHost := isNot(meta(expr.MetaKeyOIFTYPE), native.AppendUint16(nil, unix.ARPHRD_LOOPBACK)...)
 	isNotFromRouter := isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
-	t.addRule(chain, hasAnyFlag(header.RST), in(transport(srcPortOffset, 2), set), leavesHost, isNotFromRouter, drop)
-	nft, err := dial(unix.NETLINK_NETFILTER)
-	if err == nil {
-		defer nft.close()
-		err = x.commit(nft)
-	}
-	if err != nil {
-		return fmt.Errorf("nftables (needs the module nf_tables): %w%s", err, remedy(err, "CAP_NET_ADMIN"))
-	}
-	return nil
+	t.addRule(chain, hasAnyFlag(header.RST), in(transport(srcPortOffset, 2), setGuardedTCP), leavesHost, isNotFromRouter, drop)
+}
+
+// holdDatagrams keeps this host's servers from answering the sessions of its peers, and its kernel from refusing them.
+func (t *table) holdDatagrams() {
+	const chain = "prerouting"
+	t.addHook(chain, unix.NF_INET_PRE_ROUTING, earlyPriority-1)
+	t.addRule(chain, markIs(markDeliver), accept) // Without its canaries, a router in user space gets no packets.
+	// This host's own programs are not held, nor is what it only forwards, such as its containers' lookups.
+	isFromOutside := isNot(meta(expr.MetaKeyIIFTYPE), native.AppendUint16(nil, unix.ARPHRD_LOOPBACK)...)
+	addrType := match{&expr.Fib{Register: register, FlagDADDR: true, ResultADDRTYPE: true}}
+	isForThisHost := is(addrType, native.AppendUint32(nil, unix.RTN_LOCAL)...)
+	t.addRule(chain, isUDP, in(transport(dstPortOffset, 2), setGuardedUDP), isFromOutside, isForThisHost, drop)
 }
 
 // RemoveGuard undoes InstallGuard. Without a guard it does nothing.
-func RemoveGuard() error {
+func RemoveGuard() error { return changeGuard((*table).remove) }
+
+// ReleaseDatagrams is RemoveGuard for UDP alone.
+func ReleaseDatagrams() error {
+	return changeGuard(func(t *table) { t.flushSet(setGuardedUDP) })
+}
+
+func changeGuard(change func(*table)) error {
 	return withNetlink(func(nft, _ *conn) error {
 		if err := nft.do(nftKind(unix.NFT_MSG_GETTABLE), 0, bothFamilies.tableHeader(guardTable)); err != nil {
 			return wrapNftError(ignoreErrors(err, unix.ENOENT, unix.EAFNOSUPPORT))
 		}
 		var x transaction
-		x.table(bothFamilies, guardTable).remove()
-		return wrapNftError(x.commit(nft))
+		change(x.table(bothFamilies, guardTable))
+		return wrapNftError(ignoreErrors(x.commit(nft), unix.ENOENT))
 	})
 }

@@ -199,7 +199,7 @@ func TestFailOpenOnRequest(t *testing.T) {
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
 	s := defaultState()
 	for i := range s.Services {
-		s.Services[i].Name, s.Servable = "all", []string{"all"}
+		s.Services[i].Name = "all"
 	}
 	require.NoError(t, r.Apply(s))
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, stack, r.client, r.syn(a)) })

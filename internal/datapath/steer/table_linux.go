@@ -18,7 +18,7 @@ const tableName = "carom"
 // know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
 // process. Its last byte is the version of the named sets and the chains. A router deletes the tables of another
 // version, with their connections. CHANGELOG.md rules that out after a release, so a new version must then read the old.
-var versionStamp = []byte{0xca, 1, 6}
+var versionStamp = []byte{0xca, 1, 7}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {

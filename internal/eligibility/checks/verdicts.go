@@ -14,9 +14,12 @@ import (
 
 // An Outcome says which hosts may get the new connections of a service.
 type Outcome struct {
-	// Verdicts has one for each host of the snapshot, and LocalEligible repeats that of this host.
-	Verdicts      []eligibility.Verdict
-	LocalEligible bool
+	// Verdicts has one for each host of the snapshot.
+	Verdicts []eligibility.Verdict
+	// HasEligiblePeer says that a peer may get new flows, and HasProbedPeer that no path to such a peer is still being probed.
+	HasEligiblePeer, HasProbedPeer bool
+	// NeedsRouter says that it would do harm if this host simply served new flows, as it does without a router.
+	NeedsRouter bool
 	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, is
 	// cut off, or seems to answer nobody.
 	ReleasesUnreplied []bool
@@ -66,16 +69,28 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 		o.Constraints.TakenOver = append(o.Constraints.TakenOver, f.Cluster.Peers[i].Takeover.Addrs...)
 	}
 	if i := slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local }); i >= 0 {
-		o.LocalEligible = o.Verdicts[i].Eligible()
 		o.Constraints.PeersAreDirect = !s.BalancePeers && hosts[i].ServesPeers()
 	}
 	o.Constraints.RelayedClients = f.findGuestNetworks(s)
+	prospects := outages.Evaluate(hosts, verdicts, now)
 	needsCandidates := s.Persistence > 0 || s.Strict || len(s.Backup) > 0
 	if needsCandidates {
 		o.Constraints.Persistence = s.Persistence
-		f.addCandidates(&o, hosts, outages.Evaluate(hosts, verdicts, now))
+		f.addCandidates(&o, hosts, prospects)
 	}
+	o.findEligiblePeer(hosts)
+	wouldRedirect := !f.NoRedirects && eligibility.MustRedirect(hosts, verdicts, prospects, s.Persistence > 0)
+	o.NeedsRouter = wouldRedirect || o.Constraints.LocalExcluded
 	return o
+}
+
+func (o *Outcome) findEligiblePeer(hosts []eligibility.Host) {
+	for i := range o.Verdicts {
+		if v := &o.Verdicts[i]; !hosts[i].Local && v.Eligible() {
+			o.HasEligiblePeer = true
+			o.HasProbedPeer = o.HasProbedPeer || !v.HasUnprobedPath()
+		}
+	}
 }
 
 // addCandidates adds the constraints that persistence, backups and refusals need.

@@ -8,6 +8,11 @@ import (
 	"time"
 )
 
+// MaxRestartTime is how long clients wait for a router that may be restarting, be it that of their entry host or of
+// their serving host. That is enough for a router to start, join and probe. Linux and Windows repeat a SYN after 7 s at
+// the latest.
+const MaxRestartTime = 6 * time.Second
+
 // Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
 // away from whole hosts.
 type Constraints struct {
@@ -28,6 +33,11 @@ type Constraints struct {
 	TakenOver []netip.Addr
 	// Behind says that the router cannot keep up, so the kernel serves new flows without the engine.
 	Behind bool
+	// WaitUntil is when new flows stop waiting for this host's router: MaxRestartTime after an earlier one could last
+	// place them. It is zero if they have not waited.
+	WaitUntil time.Time
+	// Starting says that this router cannot place those flows yet. So they wait until WaitUntil, and never longer.
+	Starting bool
 	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
 	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.

@@ -32,8 +32,6 @@ type Status struct {
 	State reports.State
 	// Joining says that the router has just started, and may not have heard all its peers yet.
 	Joining bool
-	// NoUsablePeer says that no peer may get new connections of any service from this host.
-	NoUsablePeer bool
 	// Datapath is "bpf" or "userspace"; it is empty for a router in memory.
 	Datapath string
 	// Drain is what this host has stopped doing.
@@ -147,6 +145,8 @@ type ServiceState struct {
 	DryRun *DryRun
 	// Healthy says that the server passes its check; see Service.Check.
 	Healthy bool
+	// NoUsablePeer says that no peer may get its new connections from this host.
+	NoUsablePeer bool
 }
 
 // A DryRun is what a host has measured of a service while it redirects nothing.

@@ -61,16 +61,23 @@ type kind struct {
 	to      netip.Addr
 }
 
-// dialAs connects one of the clients of addClients to a port.
-func (s *site) dialAs(client int, k kind, port uint16) *connection {
-	s.t.Helper()
+// connectAs connects one of the clients of addClients to a port.
+func (s *site) connectAs(client int, k kind, port uint16) (*connection, error) {
 	from := net.ParseIP(fmt.Sprintf(map[bool]string{false: "192.168.1.%d", true: "2001:db8:3:%d::1"}[k.to.Is6()], 100+client))
 	dialer := net.Dialer{Timeout: clientTimeout, LocalAddr: map[string]net.Addr{"tcp": &net.TCPAddr{IP: from}, "udp": &net.UDPAddr{IP: from}}[k.network]}
 	c := &connection{entry: "h1"}
-	require.NoError(s.t, s.client.Do(func() (err error) {
+	err := s.client.Do(func() (err error) {
 		c.Conn, err = dialer.Dial(k.network, netip.AddrPortFrom(k.to, port).String())
 		return err
-	}))
+	})
+	return c, err
+}
+
+// dialAs is connectAs for a connection that must work, and lasts until the test ends.
+func (s *site) dialAs(client int, k kind, port uint16) *connection {
+	s.t.Helper()
+	c, err := s.connectAs(client, k, port)
+	require.NoError(s.t, err)
 	s.t.Cleanup(func() { c.Close() })
 	require.NoError(s.t, c.readGreeting(s.request), "client %d, %v", client, k)
 	return c

@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"slices"
 	"testing"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // goName matches a setting's name in Go within a sentence. An error may only begin with one; see package setting.
@@ -15,6 +17,7 @@ var goName = regexp.MustCompile(`[a-z,] (Addrs?|AliasPrefixes|Cluster|Datapath|I
 
 // What a router tells its operator names settings as the configuration file does.
 func TestAdviceNamesTheFilesSettings(t *testing.T) {
+	skip.Long(t, "it reads the whole tree")
 	routers := []string{"./dpr/node", "./internal/datapath/bpf", "./loadinfo", "./internal/eligibility", "./internal/linux/network", "./internal/datapath/userspace", "./internal/command", "./internal/command/config", "./internal/command/daemon", "./internal/command/client", "./internal/inspect", "./internal/inspect/doctor"}
 	var lines []string
 	eachFile(t, parser.SkipObjectResolution, func(pkg string, f *ast.File) {

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/platform"
 )
@@ -96,6 +97,7 @@ func TestEveryClusterNeedsAKey(t *testing.T) {
 
 // A new host confirms its report only to the hosts that it has heard. If it misses their first reports, nothing is wrong.
 func TestOnlyALastingLossOfReportsIsLogged(t *testing.T) {
+	skip.Long(t, "it plays minutes of a cluster")
 	const warning = "has not confirmed its report"
 	for name, tt := range map[string]struct {
 		loss   time.Duration // of the reports to the second host

@@ -14,10 +14,12 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Each host logs a change in another host's state once.
 func TestStateChangesAreLoggedOnce(t *testing.T) {
+	skip.Long(t, "it plays minutes of a cluster")
 	logtest.Expect(t, logtest.Outage)
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(t, 4)

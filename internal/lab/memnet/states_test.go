@@ -198,6 +198,7 @@ func TestBackupWaitsOnlyForRestarts(t *testing.T) {
 // In a rolling restart, b's router stops when a's new router has only just heard of b. The load table gives up such a
 // host sooner than others, but its clients must wait for it as long.
 func TestBackupWaitsDuringARollingRestart(t *testing.T) {
+	skip.Long(t, "it plays minutes of a cluster")
 	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
 	for name, stop := range map[string]func(*machine){"stopped": (*machine).stopRouter, "killed": (*machine).killRouter} {
 		for _, gap := range []time.Duration{800 * time.Millisecond, 3 * time.Second} { // the longer gap is the control

@@ -194,3 +194,27 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 	require.Zero(t, n.Control().Status().Drain)
 	require.NoError(t, redirected.echo())
 }
+
+// After Close a restart is expected, and the clients of a persistent service wait for it. After Shutdown none is.
+func TestFinalShutdownLeavesNobodyWaiting(t *testing.T) {
+	t.Parallel()
+	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
+		t.Run(string(datapath), func(t *testing.T) {
+			p := newPinnedPair(t)
+			require.NoError(t, p.a.node.Close())
+			cfg := p.configs["a"]
+			cfg.Datapath = datapath
+			cfg.Services[0].Persistence = time.Minute
+
+			p.a.open(t, cfg)
+			require.NoError(t, p.a.node.WaitReady(t.Context()))
+			require.NoError(t, p.a.node.Close())
+			require.NotEqual(t, p.before["a"], dump(t, p.a.Host))
+
+			p.a.open(t, cfg)
+			require.NoError(t, p.a.node.WaitReady(t.Context()))
+			require.NoError(t, p.a.node.Shutdown(t.Context()))
+			requireSame(t, p.before["a"], dump(t, p.a.Host))
+		})
+	}
+}

@@ -1,6 +1,7 @@
 package realnet
 
 import (
+	"net"
 	"net/netip"
 	"syscall"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // suppressResets calls node.SuppressResets on the host, for a range of ports that begins with the service's.
@@ -82,4 +84,29 @@ func TestSuppressResetsHasLimits(t *testing.T) {
 	requireRefusal(t, a.Host, a.at(port), "a health check")
 	a.suppressResets(t, 0)
 	requireRefusal(t, w.client, a.at(port), "the time is up")
+}
+
+// The guard holds datagrams from outside, until the router has joined. It need not find a peer.
+func TestGuardHoldsDatagrams(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a")
+	a := w.hosts["a"]
+	a.nameDatagrams(t)
+	dial := func(from *lab.Host) net.Conn {
+		c, err := from.DialContext(t.Context(), "udp", a.at(onHost.datagram).String())
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		return c
+	}
+	awaitName(t, dial(w.client), "a")
+
+	cfg := a.datagramConfig(policies.Stay{})
+	require.NoError(t, a.Do(func() error { return node.SuppressResets(cfg, time.Hour) }))
+	awaitName(t, dial(a.Host), "a")
+	held := dial(w.client)
+	require.Empty(t, queryName(held))
+	guarded := time.Now()
+	a.open(t, cfg)
+	awaitName(t, held, "a")
+	require.Less(t, time.Since(guarded), 12*time.Second, "the guard has ended only by its limit")
 }

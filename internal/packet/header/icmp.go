@@ -1,5 +1,7 @@
 package header
 
+import "github.com/carom-dpr/carom/internal/packet/checksum"
+
 // Types and codes of ICMP (RFC 792) that the router handles.
 const (
 	ICMPUnreachable  = 3
@@ -46,4 +48,25 @@ func PutICMP(b []byte, f *ICMPFields) {
 	h[1] = f.Code
 	h.SetChecksum(0)
 	be.PutUint32(h[4:], f.Rest)
+}
+
+// IsPortUnreachable reports whether the packet b that p describes is the error with which a stack refuses a datagram.
+func (p *Packet) IsPortUnreachable(b []byte) bool {
+	if !p.IsICMPError() {
+		return false
+	}
+	code := b[p.L4+1]
+	if p.Version == 4 {
+		return p.ICMPType == ICMPUnreachable && code == ICMPCodePort
+	}
+	return p.ICMPType == ICMPv6Unreachable && code == ICMPv6CodePort
+}
+
+// Unused returns the header's last two bytes, which mean nothing in a "port unreachable".
+func (h ICMP) Unused() uint16 { return be.Uint16(h[6:]) }
+
+// SetUnused changes the header's last two bytes, and corrects the checksum.
+func (h ICMP) SetUnused(value uint16) {
+	h.SetChecksum(checksum.Update16(h.Checksum(), h.Unused(), value))
+	be.PutUint16(h[6:], value)
 }

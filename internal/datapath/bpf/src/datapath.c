@@ -851,11 +851,27 @@ deliver:
  * host can serve them. */
 static __always_inline int relieves_engine(struct service *s, struct router *r)
 {
-	return s->servable && r->fail_open_until > r->heartbeat;
+	return !s->needs_router && r->fail_open_until > r->heartbeat;
 }
 
-/* capture_new_flow passes a packet to the engine, which decides about its flow. If the engine is gone, hangs, is
- * overloaded or need not be asked, the verdict is to pass, and this host serves the packet. */
+/* fail_open returns the verdict for a packet that no engine can take. This host serves it, unless it opens a flow that
+ * has to wait for the next router. */
+static __always_inline int fail_open(struct packet *p, struct service *s, struct router *r)
+{
+	struct flow_key inner;
+
+	if (!r || !s->needs_router || bpf_ktime_get_ns() >= r->wait_until)
+		return pass(STAT_FAIL_OPEN);
+	if (is_syn(p))
+		return drop(STAT_HELD);
+	/* A UDP flow with a NAT entry is not new: it has begun while the kernel failed open. */
+	if (p->flow.protocol == IPPROTO_UDP && has_own_header(p) && !nat_lookup(p, &inner))
+		return drop(STAT_HELD);
+	return pass(STAT_FAIL_OPEN);
+}
+
+/* capture_new_flow passes a packet to the engine, which decides about its flow. If the engine is overloaded or
+ * need not be asked, the verdict is to pass, and this host serves the packet. */
 static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet *p, struct service *s,
 					    struct router *r)
 {
@@ -863,7 +879,7 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 	const int opens_flow = is_whole_syn || is_whole_datagram(p);
 
 	if (!heartbeat_fresh(r))
-		return pass(STAT_FAIL_OPEN);
+		return fail_open(p, s, r);
 	if (opens_flow && relieves_engine(s, r))
 		return pass(STAT_LIMITED_SYN);
 	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies. */
@@ -876,7 +892,7 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 		return TC_ACT_UNSPEC;
 	count_stat(is_whole_syn ? STAT_CAPTURED_SYN : STAT_CAPTURED_OTHER);
 	bpf_tail_call(skb, &engine_prog, 0);
-	return pass(STAT_FAIL_OPEN); /* The router's process has just ended. */
+	return fail_open(p, s, r); /* The router's process has just ended. */
 }
 
 /* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. */
@@ -986,7 +1002,7 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 		f->seen_reply = 1;
 	}
 	/* Without an engine this call returns, and the client gets the reply, even if it is a refusal. */
-	if (may_end_handshake(p, f))
+	if (may_end_handshake(p, f) || is_marked_error(skb, p))
 		capture_handshake(skb);
 	return send_to_client(skb, p);
 }
@@ -1277,7 +1293,7 @@ int from_engine(struct __sk_buff *skb)
 enum relay_reason {
 	RELAY_NONE,
 	RELAY_REQUESTED, /* the entry host has asked for it */
-	RELAY_REFUSED,   /* it resets a SYN, since no server listens */
+	RELAY_REFUSED,   /* it refuses a SYN or an unanswered UDP flow, since no server listens */
 	RELAY_REJECTED,  /* it resets a SYN, though a server listens: the firewall has sent it */
 };
 
@@ -1287,7 +1303,7 @@ static __always_inline int wants_this_reply(struct peer *entry_host, enum relay_
 	return relay == RELAY_REQUESTED && entry_host->mode != MODE_NONE;
 }
 
-/* is_refusal tells whether a reply resets a SYN, so that the entry host may want to try another host. */
+/* is_refusal tells whether a reply refuses a new flow, so that the entry host may want to try another host. */
 static __always_inline int is_refusal(enum relay_reason relay)
 {
 	return relay >= RELAY_REFUSED;
@@ -1295,7 +1311,7 @@ static __always_inline int is_refusal(enum relay_reason relay)
 
 /* route_reply lets a reply leave directly, or sends it through the tunnel to its flow's entry host. The reply
  * takes the tunnel if the entry host wants all replies back, if it wants those of this flow, or if the reply
- * refuses a SYN. */
+ * refuses a new flow. */
 static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, struct flow_key *outer,
 				       enum relay_reason relay)
 {
@@ -1306,8 +1322,8 @@ static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, 
 	__u32 by_tunnel;
 
 	/* This host is the entry host, and no server listens here. Its own engine may find another host. */
-	if (!slot && relay == RELAY_REFUSED && heartbeat_fresh(get_router()) && take_syn_token()) {
-		mark_reset(skb, p, REFUSAL_WINDOW);
+	if (!slot && relay == RELAY_REFUSED && p->tcp.rst && heartbeat_fresh(get_router()) && take_syn_token()) {
+		mark_refusal(skb, p, NO_LISTENER_MARK);
 		capture_handshake(skb);
 	}
 	wants_all_replies = bpf_map_lookup_elem(&tunnel_and_back, &slot);
@@ -1319,7 +1335,7 @@ static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, 
 	if (quotes_syn(skb, p))
 		return TC_ACT_SHOT;
 	if (is_refusal(relay) && to->mode != MODE_NONE && !to->no_relay) {
-		mark_reset(skb, p, relay == RELAY_REFUSED ? REFUSAL_WINDOW : REJECTION_WINDOW);
+		mark_refusal(skb, p, relay == RELAY_REFUSED ? NO_LISTENER_MARK : FIREWALL_MARK);
 		by_tunnel = 1;
 	}
 	by_tunnel = hide_from_verifier(skb, by_tunnel);
@@ -1361,6 +1377,8 @@ static __always_inline enum relay_reason nat_track_reply(struct __sk_buff *skb, 
 	/* A forged SYN can cause such a reset on the ports of an open connection, which must not move. */
 	if (is_syn_reset(p) && is_evictable(e->flags))
 		relay = has_listener(skb, p, key) ? RELAY_REJECTED : RELAY_REFUSED;
+	if (refuses_datagram(skb, p) && !(e->flags & NAT_REPLIED))
+		relay = RELAY_REFUSED;
 	relay = hide_from_verifier(skb, relay);
 	if (has_own_header(p))
 		action = nat_track_server(skb, p, sum, e);

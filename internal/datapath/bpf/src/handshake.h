@@ -3,8 +3,14 @@
 /* handshake.h: captures the handshakes that the engine may redispatch to another host; see dpr/handshake.go. */
 
 /* A reset is marked by its window: no server listens on the serving host, or its firewall rejects the SYN. */
-#define REFUSAL_WINDOW 0xca80
-#define REJECTION_WINDOW 0xca82
+#define NO_LISTENER_MARK 0xca80
+#define FIREWALL_MARK 0xca82
+
+/* A "port unreachable" has this type and code. It carries its mark in two bytes that are unused otherwise. */
+#define PORT_UNREACHABLE 0x0303
+#define PORT_UNREACHABLE_V6 0x0104
+#define ICMP_CHECK_OFFSET 2
+#define ICMP_MARK_OFFSET 6
 
 /* is_syn_reset tells whether a packet is the reset with which a stack refuses a SYN (RFC 9293, section
  * 3.10.7.1). */
@@ -18,7 +24,7 @@ static __always_inline int is_marked_reset(struct packet *p)
 {
 	if (!is_syn_reset(p))
 		return 0;
-	return p->tcp.window == bpf_htons(REFUSAL_WINDOW) || p->tcp.window == bpf_htons(REJECTION_WINDOW);
+	return p->tcp.window == bpf_htons(NO_LISTENER_MARK) || p->tcp.window == bpf_htons(FIREWALL_MARK);
 }
 
 /* quotes_syn tells whether a packet is an ICMP error about a client's SYN. */
@@ -35,12 +41,38 @@ static __always_inline int quotes_syn(struct __sk_buff *skb, struct packet *p)
 	return (flags & (syn | ack)) == syn;
 }
 
-static __always_inline void mark_reset(struct __sk_buff *skb, struct packet *p, __u16 mark)
+/* refuses_datagram tells whether a packet is a "port unreachable" about a client's datagram. */
+static __always_inline int refuses_datagram(struct __sk_buff *skb, struct packet *p)
 {
-	__be16 window = bpf_htons(mark);
+	__be16 type_and_code = 0;
 
-	bpf_skb_store_bytes(skb, ETH_HLEN + p->l4_off + offsetof(struct tcphdr, window), &window, sizeof(window), 0);
-	bpf_l4_csum_replace(skb, ETH_HLEN + p->l4_off + offsetof(struct tcphdr, check), p->tcp.window, window, sizeof(window));
+	if (!p->quote_off || p->flow.protocol != IPPROTO_UDP)
+		return 0;
+	load_bytes(skb, p->l4_off, &type_and_code, sizeof(type_and_code));
+	return bpf_ntohs(type_and_code) == (p->ipv4 ? PORT_UNREACHABLE : PORT_UNREACHABLE_V6);
+}
+
+/* is_marked_error tells whether a packet is a "port unreachable" that its serving host has marked for the entry host. */
+static __always_inline int is_marked_error(struct __sk_buff *skb, struct packet *p)
+{
+	__be16 mark = 0;
+
+	if (refuses_datagram(skb, p))
+		load_bytes(skb, p->l4_off + ICMP_MARK_OFFSET, &mark, sizeof(mark));
+	return mark == bpf_htons(NO_LISTENER_MARK);
+}
+
+/* mark_refusal marks a reset or a "port unreachable". */
+static __always_inline void mark_refusal(struct __sk_buff *skb, struct packet *p, __u16 mark)
+{
+	const __u32 field = p->l4_off + (p->quote_off ? ICMP_MARK_OFFSET : offsetof(struct tcphdr, window));
+	const __u32 check = p->l4_off + (p->quote_off ? ICMP_CHECK_OFFSET : offsetof(struct tcphdr, check));
+	__be16 value = bpf_htons(mark);
+	__be16 former = 0;
+
+	load_bytes(skb, field, &former, sizeof(former));
+	bpf_skb_store_bytes(skb, ETH_HLEN + field, &value, sizeof(value), 0);
+	bpf_l4_csum_replace(skb, ETH_HLEN + check, former, value, sizeof(value));
 }
 
 /* capture_handshake passes a packet to the engine. It returns only if the engine is gone, or has just

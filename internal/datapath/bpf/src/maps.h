@@ -51,7 +51,7 @@ struct service {
 	__u32 ifindex;          /* the interface by which its clients arrive */
 	__u32 ifindex_has_addr; /* that interface has the address; packets from other ones are not redirected */
 	__u32 taken_over;       /* the address is a peer's; this saves a lookup in peer_frontends */
-	__u32 servable;         /* this host can serve new connections if the router fails open */
+	__u32 needs_router;     /* the kernel must not simply serve its new flows */
 	__u32 shared_mtu;       /* if peers have the address too, the MTU of their tunnels; else 0 */
 	struct addr gateway;    /* of its replies, if only policy routing leads there; else 0 */
 	struct addr netmask;    /* clients within it need no gateway */
@@ -311,6 +311,7 @@ struct {
 struct router {
 	__u64 heartbeat;       /* monotonic time of the last one, in ns */
 	__u64 fail_open_until; /* until this heartbeat the kernel serves what it can, since the engine is overloaded */
+	__u64 wait_until;      /* until this time, in ns, new flows that need a router wait for one */
 	__u32 hold_until;      /* until this tick, redirected packets of unknown flows are dropped */
 	__u32 bridged;         /* one of the interfaces is a bridge */
 	__u32 node_ifindex;    /* the interface by which peers' packets arrive; 0 if that may be any */

@@ -1,0 +1,29 @@
+package dpr
+
+import "github.com/carom-dpr/carom/internal/flow/flowtable"
+
+// UDP has no handshake, but the choice of a host is provisional all the same until its server has answered. If no
+// server listens at a peer, that peer marks its "port unreachable", and sends it to the entry host. If another host can
+// serve the flow, the entry host drops the error and forgets the flow. No datagram is saved: the client repeats it, and
+// the flow is then placed like a SYN that was refused.
+
+// onPortUnreachable decides about a marked error, and reports whether the caller must drop it.
+func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
+	j := r.describeRequest(UDP, key)
+	if j.service == nil || j.service.index != key.Service { // A peer has marked an error about TCP.
+		return false
+	}
+	entry := r.lockFlow(&j, flowtable.NoHint)
+	defer j.shard.Unlock()
+	b := r.findBinding(&j, entry)
+	if b.Peer == ThisHost {
+		return true // An earlier error has made the flow leave the peer.
+	}
+	refused := r.engine.refusals.find(*j.hash, r.now).with(b.Peer)
+	if _, found := r.placer.placeAgain(&j, refused.hosts(), preferThisHost); !found {
+		return false
+	}
+	r.engine.refusals.store(*j.hash, refused, r.now)
+	r.binder.unbindFlow(&j, b)
+	return true
+}

@@ -1,0 +1,76 @@
+package steer
+
+import (
+	"errors"
+	"hash/crc32"
+	"slices"
+	"time"
+
+	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+)
+
+// This file lets new flows wait while the router restarts; see State.NeedRouter.
+
+const (
+	// setAwaited is filled for as long as new flows may wait for a router.
+	setAwaited = "awaited"
+	// setNeedRouter has the digests of State.NeedRouter. No rule uses it: it is a note for the next router.
+	setNeedRouter = "need_router"
+)
+
+// A serviceDigest stands for a service's name in a set.
+type serviceDigest [4]byte
+
+func digestService(name string) serviceDigest {
+	return serviceDigest(big.AppendUint32(nil, crc32.ChecksumIEEE([]byte(name))))
+}
+
+// writeWait adds the sets and the rules for the services that need a router.
+func (r *ruleset) writeWait(t *table) {
+	timeout := durationAttr(unix.NFTA_SET_TIMEOUT, choice.MaxRestartTime)
+	t.addSet(setAwaited, nftables.TypeEtherType, dynamicSet, sizeAttr(signalSetSize), timeout)
+
+	var digests [][]byte
+	for _, name := range r.NeedRouter {
+		digest := digestService(name)
+		digests = append(digests, element(digest[:]))
+	}
+	id := t.addSet(setNeedRouter, nftables.TypeMark, 0)
+	t.flushSet(setNeedRouter)
+	t.addElements(setNeedRouter, id, digests)
+
+	// Of UDP flows, the kernel knows only those that this host has answered. All others count as new.
+	awaited := in(heartbeatKey, setAwaited)
+	t.addRule("needs_router", stale, awaited, isSYN, drop)
+	t.addRule("needs_router", stale, awaited, isUDP, listServed.lacks(t.tuple()), drop)
+	t.addRule("needs_router", isTCP, goTo("own_tcp"))
+	t.addRule("needs_router", tryCapture)
+}
+
+// A Wait says which new flows wait for a router. In the zero value none do.
+type Wait struct {
+	until    time.Time
+	services []serviceDigest
+}
+
+// Until returns when the wait of a service's flows ends or has ended. It is zero if they need no router.
+func (w *Wait) Until(service string) time.Time {
+	if slices.Contains(w.services, digestService(service)) {
+		return w.until
+	}
+	return time.Time{}
+}
+
+// ReadWait returns the wait that an earlier process has left. Call it before Apply.
+func (d *Device) ReadWait() (w Wait, _ error) {
+	var left time.Duration
+	err := errors.Join(
+		d.listSet(setAwaited, func(_ *family, _, attrs []byte) { left = max(left, timeLeft(attrs)) }),
+		d.listSet(setNeedRouter, func(_ *family, key, _ []byte) { w.services = append(w.services, serviceDigest(key)) }),
+	)
+	w.until = time.Now().Add(left)
+	return w, err
+}
