@@ -95,10 +95,14 @@ func flowRecordOf(j *job) FlowRecord {
 	}
 }
 
-// isDirect reports whether a flow's client means this host, so that no other host may serve the flow. A monitoring
-// system is such a direct client.
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
 func (c *callState) isDirect(j *job) bool {
+	return c.meansOwner(j) && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+}
+
+// meansOwner reports whether a flow's client means the very host whose address it has dialled, as a monitoring system
+// or a database's replica does.
+func (c *callState) meansOwner(j *job) bool {
 	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
-	meansOwner := isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
-	return meansOwner && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+	return isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
 }

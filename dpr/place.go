@@ -42,7 +42,7 @@ func (pl placer) placeFlow(p *Packet, j *job) placement {
 	if pl.isDirect(j) {
 		return placement{peer: ThisHost}
 	}
-	if pl.balancer.listsAsDirect(j.hdr.Source().Addr()) {
+	if pl.meansOwner(j) {
 		// The client means the host whose address this one has taken over. A standby must not pass the tests of a host
 		// that has failed.
 		return placement{outcome: rejected}

@@ -42,6 +42,7 @@ type wiring struct {
 	own      *frontends.Own
 	reported map[string]reports.Member // the peers as they describe themselves
 	dead     map[string]bool           // the reported peers that are dead, but whose addresses are taken over
+	standbys map[string]string         // by owner, the peer that has taken over its addresses
 
 	peers        map[string]reports.Member // the reported peers, without the addresses that they must not claim
 	aliasWarning frontends.AliasWarning
@@ -197,7 +198,9 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	reported, dead := listPeers(v.cluster)
 	isHostSame := s == w.setup && v.own == w.own
-	if isHostSame && maps.Equal(w.dead, dead) && maps.EqualFunc(w.reported, reported, sameWiring) {
+	standbys := findStandbys(v.cluster)
+	areFatesSame := maps.Equal(w.dead, dead) && maps.Equal(w.standbys, standbys)
+	if isHostSame && areFatesSame && maps.EqualFunc(w.reported, reported, sameWiring) {
 		return nil, nil
 	}
 	peers, err := v.own.FilterPeers(w.parts.Network, reported, s.Logger)
@@ -215,6 +218,7 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	w.own = v.own
 	w.reported = reported
 	w.dead = dead
+	w.standbys = standbys
 	w.peers = peers
 	w.routesValid = false
 	w.peersApplied = false
@@ -396,7 +400,49 @@ func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 			routers = append(routers, p)
 		}
 	}
-	return slices.Concat(routers, dead), len(routers)
+	list = slices.Concat(routers, dead)
+	w.giveToStandbys(list)
+	return list, len(routers)
+}
+
+// giveToStandbys moves the frontends that peers have taken over from their owners to those peers. A standby is the entry
+// host of their flows, so relayed replies and refusals must go to it.
+func (w *wiring) giveToStandbys(peers []dpr.Peer) {
+	for i := range peers {
+		owner := &peers[i]
+		name, isTaken := w.standbys[owner.Name]
+		if !isTaken {
+			continue
+		}
+		if j := slices.IndexFunc(peers, func(p dpr.Peer) bool { return p.Name == name }); j >= 0 {
+			standby := &peers[j]
+			standby.Addrs = slices.Concat(standby.Addrs, owner.Addrs)
+			standby.Counterparts = slices.Concat(standby.Counterparts, owner.Counterparts)
+			owner.Addrs = nil
+			owner.Counterparts = nil
+		}
+	}
+}
+
+// findStandbys returns, by owner, the peer that has taken over its addresses. A claim does not count against an owner
+// that reports, nor against this host's own claim. A standby whose router is silent counts while it has no rival.
+func findStandbys(out *cluster.Output) map[string]string {
+	standbys := make(map[string]string)
+	for i := range out.Peers {
+		standby := &out.Peers[i]
+		if len(standby.Takeovers) == 0 || standby.State >= cluster.Unreachable {
+			continue
+		}
+		for j := range out.Peers {
+			owner := &out.Peers[j]
+			isOpenToClaims := owner.State != cluster.Alive && owner.Takeover.Phase == cluster.Idle
+			isBest := standbys[owner.ID] == "" || standby.State == cluster.Alive
+			if i != j && isOpenToClaims && isBest && slices.Contains(standby.Takeovers, reports.HashHost(owner.ID)) {
+				standbys[owner.ID] = standby.ID
+			}
+		}
+	}
+	return standbys
 }
 
 // sharedMTUs returns the addresses that peers have, too, each with the least MTU of the tunnels to these peers.

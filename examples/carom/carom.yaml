@@ -67,8 +67,8 @@ services:
     # Clients that always get the host that they dial, even if it drains or is unhealthy:
     # monitoring, deploy scripts, and clients that balance by themselves.
     #direct: [192.0.2.9, 10.9.0.0/24]   # example; default: none
-    # Whether connections from the cluster's own hosts are balanced. With no, the dialled host
-    # serves them, unless it drains, fails its check or has weight 0.
+    # Whether connections from the cluster's own hosts are balanced. With no, they count as direct.
+    # Say yes if a program on the hosts wants the primary, or any healthy host.
     #balance_peers: no
     # Hosts, by their id, that get connections only while no other host can take them.
     # The first available host of the list then gets all new connections.

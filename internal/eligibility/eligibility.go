@@ -144,9 +144,10 @@ func (h *Host) evaluate() Verdict {
 	return v
 }
 
-// ServesPeers reports whether the host keeps the connections that the cluster's other hosts dial at its addresses. Such
-// clients mean this very host, so it keeps them even as a backup.
-func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check.isHealthy() }
+// AnyPasses reports whether a host that still reports passes its check.
+func AnyPasses(hosts []Host) bool {
+	return slices.ContainsFunc(hosts, func(h Host) bool { return !h.Stale && h.Check.isHealthy() })
+}
 
 // exclude keeps new connections away from a host. An earlier cause stays.
 func (v *Verdict) exclude(c Cause) {

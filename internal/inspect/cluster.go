@@ -367,9 +367,6 @@ func whyClientsNeed(s *status.Status) string {
 	if why := s.NoStandby.Why; why != "" {
 		return fmt.Sprintf("no peer can take over its address (%s)", why)
 	}
-	if s.RepliesReturn() {
-		return "replies return through it, even after a takeover"
-	}
 	return ""
 }
 

@@ -15,7 +15,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has taken over the addresses of {{ $value }} unreachable hosts"
       - alert: CaromServerUnhealthy
-        expr: carom_service_healthy == 0 and carom_service_weight > 0
+        expr: carom_service_fault == 1
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -57,6 +57,9 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 		o.ReleasesUnreplied = append(o.ReleasesUnreplied, o.Verdicts[i].ReleasesUnreplied)
 	}
 	o.Exclusions = listExclusions(s.Name, snap, o.Verdicts)
+	if s.Strict && eligibility.AnyPasses(hosts) {
+		excuseFailedChecks(o.Exclusions)
+	}
 	o.Constraints = f.applyVerdicts(snap, o.Verdicts)
 	if s.Proto == dpr.UDP {
 		o.Constraints.Failing = append(o.Constraints.Failing, f.listGone(snap)...)
@@ -68,9 +71,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	for i := range f.Cluster.Peers {
 		o.Constraints.TakenOver = append(o.Constraints.TakenOver, f.Cluster.Peers[i].Takeover.Addrs...)
 	}
-	if i := slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local }); i >= 0 {
-		o.Constraints.PeersAreDirect = !s.BalancePeers && hosts[i].ServesPeers()
-	}
+	o.Constraints.PeersAreDirect = !s.BalancePeers
 	o.Constraints.RelayedClients = f.findGuestNetworks(s)
 	prospects := outages.Evaluate(hosts, verdicts, now)
 	needsCandidates := s.Persistence > 0 || s.Strict || len(s.Backup) > 0
@@ -187,6 +188,15 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 		list = appendExclusions(list, service, snap.Hosts[i].ID, parts)
 	}
 	return list
+}
+
+// excuseFailedChecks is for a check that asks for a role, such as a database's primary. Most hosts are meant to fail it.
+func excuseFailedChecks(list []Exclusion) {
+	for i := range list {
+		if list[i].Reason == string(eligibility.Unhealthy) {
+			list[i].Fault = false
+		}
+	}
 }
 
 // appendExclusions appends those of one host. A part without a frontend stands for the whole host.

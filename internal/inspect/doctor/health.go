@@ -52,7 +52,7 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 	}
 	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: h.describeBlockedPeers()}
 	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
-		if !h.Services[name].Healthy && h.Weight(name) > 0 {
+		if h.HasServerFault(name) {
 			health.unhealthy = append(health.unhealthy, fmt.Sprintf("service %s: its server is unhealthy", name))
 		}
 	}

@@ -44,10 +44,6 @@ func examineHost(f *findings, s *status.Status) {
 	if o := s.NoStandby; o.Cure != "" {
 		f.add("takeover", "", "note", fmt.Sprintf("if this host fails, no peer can take over its address (%s), so the clients that dial it fail: %s", o.Why, o.Cure))
 	}
-	if s.Settings.MovesAddrs && s.NoStandby.Why == "" && s.RepliesReturn() {
-		f.add("takeover", "", "note", "if this host fails, its address moves, but the connections that it forwards break, since their replies "+
-			"return through it: let its peers send from its address, or remove it from DNS and drain it with --keep before it stops")
-	}
 	if s.DatapathStats.Bypassed != "" {
 		f.add("bridge", "", "bad", s.DatapathStats.Bypassed)
 	}

@@ -42,6 +42,7 @@ var (
 	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer, or the load that its program reports.", "service")
 	descWait    = NewDesc("mean_wait_seconds", "How long the connections of the last minute have waited for this host's server, each with all its requests; 0 without any.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
+	descFault   = NewDesc("service_fault", "Whether the server is unhealthy although it should serve.", "service")
 	descWeight  = NewDesc("service_weight", "This host's weight. With 0 it only redirects, and needs no server.", "service")
 
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
@@ -171,6 +172,7 @@ func (to Sink) collectSelf(s *status.Status) {
 		to.Gauge(descWaiting, float64(service.Waiting), name)
 		to.Gauge(descWait, service.Waits.Mean(), name)
 		to.flag(descHealthy, service.Healthy, name)
+		to.flag(descFault, s.HasServerFault(name), name)
 		to.Gauge(descWeight, float64(s.Weight(name)), name)
 	}
 }

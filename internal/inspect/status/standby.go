@@ -39,6 +39,8 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	isPair := survivors == 1 && absent == 1
 
 	switch {
+	case s.hasOnlyFloatingAddrs():
+		return Obstacle{Why: "another program, such as keepalived, has to move it"}
 	case len(willing) == 0 && s.Settings.NoTakeover:
 		return Obstacle{"takeover is turned off", "turn it on, or " + cureByDNS}
 	case len(willing) == 0:
@@ -86,11 +88,26 @@ func (s *Status) findObstacleAt(a netip.Addr, standby *reports.Member, sameLink 
 	case s.Settings.ForwardingMode == dpr.TunnelAndBack:
 		return Obstacle{"with path: tunnel-and-back, no probe shows that a peer may send from it", "remove path, " + cureByMove}
 	case paths[working].Mode == dpr.TunnelAndBack:
-		return Obstacle{"the network lets no host send from another's address", cureByMove + "; forwarded connections break even with move"}
+		return Obstacle{"the network lets no host send from another's address", cureByMove}
 	case paths[working].Mode == dpr.Tunnel && hasTriedL2:
 		return Obstacle{"the network does not deliver packets by their MAC address", cureByMove}
 	}
 	return Obstacle{}
+}
+
+// hasOnlyFloatingAddrs reports whether several hosts run, but only one of them has any address of the services.
+func (s *Status) hasOnlyFloatingAddrs() bool {
+	var holders, others int
+	for i := range s.Members {
+		switch m := &s.Members[i]; {
+		case m.State == reports.Down || len(m.Services) == 0:
+		case slices.ContainsFunc(m.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() }):
+			holders++
+		default:
+			others++
+		}
+	}
+	return holders == 1 && others > 0
 }
 
 // offers reports whether this host has an address now, and a service there.

@@ -225,6 +225,15 @@ func (s *Status) Weight(service string) int {
 	return 0
 }
 
+// HasServerFault reports whether this host's server fails a check that it ought to pass. It need not pass if this host
+// drains or has weight 0, or if the check asks for a role that another host has.
+func (s *Status) HasServerFault(service string) bool {
+	isExcused := slices.ContainsFunc(s.Exclusions, func(x checks.Exclusion) bool {
+		return x.Host == s.ID && x.Service == service && !x.Fault
+	})
+	return !s.Services[service].Healthy && s.Weight(service) > 0 && !isExcused
+}
+
 // The words for the states of a host that the failure detector adds to those of reports.State.
 const (
 	Unreachable = "missing"
@@ -240,17 +249,4 @@ func (s *Status) StateOf(m *reports.Member) string {
 		return Unreachable
 	}
 	return m.State.String()
-}
-
-// RepliesReturn reports whether some peer sends its replies back through this host. A takeover does not save such
-// connections, since the replies go to the address's owner, and never to its standby.
-func (s *Status) RepliesReturn() bool {
-	for _, paths := range s.Paths {
-		for _, p := range paths {
-			if p.Mode == dpr.TunnelAndBack {
-				return true
-			}
-		}
-	}
-	return false
 }

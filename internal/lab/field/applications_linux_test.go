@@ -1,7 +1,9 @@
 package field
 
 import (
+	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -105,7 +107,7 @@ func meanOneHost(s *site) {
 	}
 	await(s.t, "balance_peers balances h2", func() (string, bool) { return "", h2.dialPeer(kinds[0], 443).server == "h3" })
 	require.Contains(s.t, h1.drain(), "192.168.1.100/32")
-	await(s.t, "h2 avoids the drained host", func() (string, bool) { return "", replica(kinds[0]).server == "h3" })
+	requireStays(replica, "one of the cluster's own hosts")
 	requireStays(script, "as direct")
 
 	s.failHost(h1)
@@ -113,6 +115,17 @@ func meanOneHost(s *site) {
 	s.client.shell("ip route add 198.51.100.1 via 192.168.1.1 src 192.168.1.100")
 	_, err := s.dial(h1)
 	require.ErrorIs(s.t, err, unix.ECONNREFUSED, "the standby must not pass for h1")
+	refusals := 0
+	for _, peer := range s.hosts[1:] { // The standby itself gets no answer.
+		ctx, cancel := context.WithTimeout(s.t.Context(), 4*time.Second)
+		_, err := peer.DialContext(ctx, "tcp", "198.51.100.1:80")
+		cancel()
+		require.Error(s.t, err, "nor for a peer")
+		if errors.Is(err, unix.ECONNREFUSED) {
+			refusals++
+		}
+	}
+	require.Positive(s.t, refusals)
 }
 
 // countAll returns the load of a service on each host.

@@ -130,7 +130,7 @@ var situations = []situation{
 func TestSituations(t *testing.T) {
 	lab.Require(t)
 	// The first rows wait longest.
-	rows := slices.Concat(limitSituations, distanceSituations, hostSituations, hostileSituations, persistenceSituations, restartSituations,
+	rows := slices.Concat(limitSituations, distanceSituations, hostSituations, hostileSituations, persistenceSituations, restartSituations, takeoverSituations,
 		attackSituations, handshakeSituations, healthSituations, guessSituations, balanceSituations, addressSituations,
 		collisionSituations, mtuSituations, situations, stateSituations, keySituations, datapathSituations, serverSituations, applicationSituations, firewallSituations)
 	// Rows mostly wait, so more of them run at once than t.Parallel would allow.

@@ -38,7 +38,7 @@ type proxyState struct {
 // An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that a new lease
 // or a restart of an interface does not make all peers off-link.
 type attachment struct {
-	network netip.Prefix // the zero Prefix for a single address
+	network netip.Prefix // the zero Prefix if it is on none
 	name    string       // of the interface
 	kind    string       // of the interface, such as "bond"
 }
@@ -106,7 +106,7 @@ func (h *Host) updateNetworks() error {
 		return err
 	}
 	h.proxyMu.Lock()
-	h.networks = findAttachments(h.frontends, h.networks, links, addrs)
+	h.networks = h.findAttachments(links, addrs)
 	needed := map[string]*netlink.LinkAttrs{}
 	for _, l := range links {
 		link := l.Attrs()
@@ -161,23 +161,59 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 }
 
 // findAttachments returns where the frontends are, or else were before. It leaves out those that are routed here, or
-// come later.
-func findAttachments(frontends []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
-	found := maps.Clone(before)
+// come later. The caller holds proxyMu.
+func (h *Host) findAttachments(links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
+	found := make(map[netip.Addr]attachment)
+	maps.Copy(found, h.networks)
 	for _, a := range addrs {
 		link := links[a.LinkIndex]
-		if link == nil {
+		p, _ := netip.ParsePrefix(a.IPNet.String())
+		if link == nil || !slices.Contains(h.frontends, p.Addr()) {
 			continue
 		}
-		at := attachment{name: link.Attrs().Name, kind: link.Type()}
-		p, _ := netip.ParsePrefix(a.IPNet.String())
-		if !p.IsSingleIP() {
-			at.network = p.Masked()
+		at := attachment{name: link.Attrs().Name, kind: link.Type(), network: p.Masked()}
+		if p.IsSingleIP() {
+			at.network = h.findNetworkAround(p.Addr(), link)
+		}
+		if was := found[p.Addr()]; !at.network.IsValid() && was.name == at.name {
+			at.network = was.network // The routes vanish while the interface is down.
 		}
 		found[p.Addr()] = at
 	}
-	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(frontends, a) })
+	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(h.frontends, a) })
 	return found
+}
+
+// findNetworkAround returns the network of an address that has no prefix of its own, or the zero Prefix. That is the
+// on-link route of its interface which covers it. A macvlan is on its parent's networks, too.
+//
+// A host may have a million routes, so they are not listed. The kernel is asked for the way to the addresses next to
+// this one, some of which may be this host's own.
+func (h *Host) findNetworkAround(single netip.Addr, link netlink.Link) netip.Prefix {
+	attrs := link.Attrs()
+	if attrs.Flags&net.FlagLoopback != 0 {
+		return netip.Prefix{}
+	}
+	interfaces := []int{attrs.Index}
+	if link.Type() == "macvlan" && attrs.NetNsID < 0 {
+		interfaces = append(interfaces, attrs.ParentIndex)
+	}
+	for _, index := range interfaces {
+		for bit := range 8 {
+			neighbour := single.AsSlice()
+			neighbour[len(neighbour)-1] ^= 1 << bit
+			// This fails if there is no such route.
+			routes, _ := h.nl.RouteGetWithOptions(neighbour, &netlink.RouteGetOptions{OifIndex: index, FIBMatch: true})
+			for _, r := range routes {
+				network, _ := netip.ParsePrefix(r.Dst.String())
+				isOnLink := r.Type == unix.RTN_UNICAST && r.LinkIndex == index && r.Gw == nil && r.Via == nil
+				if isOnLink && network.Bits() > 0 && network.Contains(single) {
+					return network
+				}
+			}
+		}
+	}
+	return netip.Prefix{}
 }
 
 func (h *Host) openProxy(name string) error {

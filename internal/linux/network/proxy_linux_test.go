@@ -208,7 +208,7 @@ func TestIPVLANCannotProxy(t *testing.T) {
 	for i, a := range h.frontends {
 		addrs = append(addrs, netlink.Addr{LinkIndex: i + 1, IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(24, 32)}})
 	}
-	h.networks = findAttachments(h.frontends, map[netip.Addr]attachment{}, links, addrs)
+	h.networks = h.findAttachments(links, addrs)
 	require.ErrorContains(t, h.CheckProxy(ips("192.0.2.2")[0]), "interface net0 is of type ipvlan")
 	require.NoError(t, h.CheckProxy(ips("198.18.0.2")[0]))
 }

@@ -1,0 +1,161 @@
+package field
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// useRecipe gives all hosts the services of the recipe in docs/MIGRATING.md that has a service of that name.
+func (s *site) useRecipe(service string) {
+	guide, err := os.ReadFile("../../../docs/MIGRATING.md")
+	require.NoError(s.t, err)
+	recipe := regexp.MustCompile("services:(\n  - name: " + service + "\n[^`]*)").FindSubmatch(guide)
+	require.NotNil(s.t, recipe, service)
+	for _, h := range s.hosts {
+		h.config["services"] = string(recipe[1])
+	}
+}
+
+// serveStatus answers each request with a status, until the returned server is closed.
+func (h *host) serveStatus(address string, code int, start func(*httptest.Server)) *httptest.Server {
+	ln, err := h.Listen("tcp", address)
+	require.NoError(h.t, err)
+	answer := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }
+	server := &httptest.Server{Listener: ln, Config: &http.Server{Handler: http.HandlerFunc(answer)}}
+	start(server)
+	h.t.Cleanup(server.Close)
+	return server
+}
+
+// awaitDoctor waits until doctor's status and the alert for unhealthy servers both say that there is a fault, or none.
+func (s *site) awaitDoctor(service string, wantsFault bool) {
+	s.t.Helper()
+	await(s.t, fmt.Sprint("doctor finds a fault: ", wantsFault), func() (string, bool) {
+		alerts := 0
+		for _, h := range s.hosts {
+			alerts += h.readMetric(`carom_service_fault{service="` + service + `"}`)
+		}
+		out, status := s.host(2).carom("doctor")
+		return out, (status != 0) == wantsFault && (alerts > 0) == wantsFault
+	})
+}
+
+// startRecipe starts the routers, and waits until all have joined and checked their servers.
+func (s *site) startRecipe(service string) {
+	s.useRecipe(service)
+	s.launchRouters()
+	s.host(2).awaitLine("status", "Paths between hosts: 6 by link.")
+	time.Sleep(settleTime)
+	s.awaitDoctor(service, false)
+}
+
+func TestRecipesPassDoctor(t *testing.T) {
+	lab.Require(t)
+	plain := (*httptest.Server).Start
+	for name, play := range map[string]func(*site){
+		"patroni": func(s *site) {
+			primary := s.host(1).serveStatus(":8008", http.StatusOK, plain)
+			for _, replica := range s.hosts[1:] {
+				replica.serveStatus(":8008", http.StatusServiceUnavailable, plain)
+			}
+			for _, h := range s.hosts {
+				h.startServer(h.Name(), ":5432")
+			}
+			s.startRecipe("primary")
+			require.Equal(s.t, "h1", s.host(3).dialPeer(kind{"tcp", s.host(2).Addr4()}, 5432).server)
+			primary.Close()
+			s.awaitDoctor("primary", true)
+		},
+		"kubernetes": func(s *site) {
+			var last *httptest.Server
+			for _, h := range s.hosts {
+				last = h.serveStatus(":6443", http.StatusOK, (*httptest.Server).StartTLS)
+			}
+			s.startRecipe("apiserver")
+			last.Close()
+			s.awaitDoctor("apiserver", true)
+			s.host(3).drain()
+			s.awaitDoctor("apiserver", false)
+		},
+		"director": func(s *site) {
+			for _, h := range s.hosts {
+				h.serveStatus(":80", http.StatusOK, plain)
+			}
+			s.host(3).config["id"] = "sorry"
+			s.startRecipe("web")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			logtest.Expect(t, logtest.ServerDown)
+			s := newSite(t, 3, bpf)
+			play(s)
+			s.stopRouters(unix.SIGTERM)
+		})
+	}
+}
+
+// Sentinels keep dialling a replica that restarts. If they got the primary instead, they would demote it.
+func TestRedisWithSentinel(t *testing.T) {
+	lab.Require(t)
+	skip.Without(t, "redis-server")
+	t.Parallel()
+	situation{name: "replica-restarts", warns: []string{logtest.ServerDown}, manual: true, play: restartReplica}.run(t)
+}
+
+func restartReplica(s *site) {
+	startRedis := func(h *host) *lab.Process {
+		args := []string{"--dir", h.dir, "--protected-mode", "no", "--save", "", "--repl-diskless-sync-delay", "0"}
+		if h.number > 1 {
+			args = append(args, "--replicaof", "198.51.100.1", "6379")
+		}
+		return h.SpawnForTest(s.t, exec.Command("redis-server", args...))
+	}
+	awaitAnswer := func(from machine, question, part string, times int) {
+		await(s.t, question+" says "+part, func() (string, bool) {
+			out, _ := from.execute(exec.Command("redis-cli", strings.Fields(question)...))
+			return out, strings.Count(out, part) == times
+		})
+	}
+	var last *lab.Process
+	for _, h := range s.hosts {
+		last = startRedis(h)
+	}
+	awaitAnswer(s.host(1).machine, "info replication", "state=online", 2)
+	const replicas = "-p 26379 sentinel replicas main"
+	for _, h := range s.hosts {
+		file := filepath.Join(h.dir, "sentinel.conf")
+		const text = "protected-mode no\nsentinel monitor main 198.51.100.1 6379 2\nsentinel down-after-milliseconds main 3000\n"
+		require.NoError(s.t, os.WriteFile(file, []byte(text), 0o600))
+		h.SpawnForTest(s.t, exec.Command("redis-server", file, "--sentinel"))
+		awaitAnswer(h.machine, replicas, "role-reported\nslave", 2)
+	}
+	writeAt := s.host(1)
+	if !s.control {
+		s.startRecipe("redis")
+		writeAt = s.host(2)
+	}
+
+	require.NoError(s.t, last.Signal(unix.SIGTERM))
+	<-last.Ended()
+	awaitAnswer(s.host(2).machine, replicas, "s_down", 1) // No other host answers in the replica's name.
+	startRedis(s.host(3))
+	awaitAnswer(s.host(2).machine, replicas, "s_down", 0)
+	awaitAnswer(s.host(1).machine, "info replication", "state=online", 2)
+	require.Equal(s.t, "OK\n", s.client.shell(fmt.Sprint("redis-cli -h ", writeAt.Addr4(), " set key value")))
+}
