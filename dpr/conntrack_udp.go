@@ -84,11 +84,14 @@ func (e *Engine) reviewUDPEntry(entry *flowtable.Entry) (stays bool) {
 
 // reviewOffloadedUDP decides about an offloaded UDP flow. The Offload's own table of served flows counts the load.
 func (e *Engine) reviewOffloadedUDP(v *view, f *FlowRecord) {
-	facts := flowstate.UDPFacts{State: f.State, Idle: f.Idle}
-	if f.Age < e.offloadSweep.crowdedFor {
-		facts.State = flowstate.UDPNew // as in trackDatagram, the other half is for TCP
+	fate, _ := e.schedule.Load().udp.Review(flowstate.UDPFacts{State: f.State, Idle: f.Idle})
+
+	// An Offload evicts nothing, so a crowded one gives up finished lookups. A session may begin just like a lookup, so
+	// the flows from before the crowding stay.
+	isFinishedLookup := !f.IsSession && f.Idle >= flowstate.QueryPause
+	if isFinishedLookup && f.Age < e.offloadSweep.crowdedFor {
+		fate = flowstate.Expire
 	}
-	fate, _ := e.schedule.Load().udp.Review(facts)
 	isPeerRemoved := f.Peer != ThisHost && v.peer(f.Peer) == nil
 	if fate == flowstate.Expire || isPeerRemoved || v.isServerFailing(f) {
 		e.store.Delete(f)

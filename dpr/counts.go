@@ -148,7 +148,7 @@ func (s *service) refreshServing(now time.Duration) {
 		s.load.serving.Store(sockets.Live.Load())
 	default:
 		byEngine := uint32(s.count.served.Load() + s.count.redirectedIn.Load())
-		byOffload := s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
+		byOffload := uint32(s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load())
 		chosen := byEngine + byOffload
 		pending := s.observePending(int32(chosen-sockets.Opened.Load()), now)
 		s.load.serving.Store(sockets.Live.Load() + pending)

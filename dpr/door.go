@@ -131,6 +131,8 @@ type flowRecord struct {
 	Unreplied bool
 	// ClientIdle is that of FlowInfo.
 	ClientIdle time.Duration
+	// IsSession says that the client of an offloaded UDP flow has sent more datagrams than a lookup takes.
+	IsSession bool
 	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no
 	// flows.
 	IsFirstNews bool

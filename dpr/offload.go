@@ -128,7 +128,7 @@ type sweep struct {
 	began, lastBegan time.Duration // of this round and the last one, since epoch
 	lastEndedRound   time.Duration // when the last round began that queried ended flows
 	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
-	crowdedFor       time.Duration // for how long lasting UDP flows have filled half of the Offload, or 0
+	crowdedFor       time.Duration // for how long UDP flows have crowded their half of the Offload, or 0
 	sawNew           bool          // the round has seen a flow that has just begun or ended
 	// isUrgent says that the next round must not wait, since UDP flows may have to leave a host. If its standby got their
 	// datagrams meanwhile, they would move twice.
@@ -199,7 +199,9 @@ func (s *sweep) begin(now time.Duration) {
 
 // measureCrowding updates crowdedFor at the start of a round.
 func (s *sweep) measureCrowding(maxFlows int) {
-	if int(s.last[flowstate.UDPFlow].Load()) > maxFlows/2 {
+	flows := int(s.last[flowstate.UDPNew].Load() + s.last[flowstate.UDPFlow].Load())
+	share := maxFlows / 2
+	if flows > share*2/3 { // The rest is for the flows that come until the next rounds.
 		s.crowdedFor += s.began - s.lastBegan
 	} else {
 		s.crowdedFor = 0

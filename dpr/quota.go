@@ -27,11 +27,12 @@ func (s *serviceState) grantLocalQuota() {
 
 // needsAllSYNs reports whether more than the policy decides about new connections.
 func needsAllSYNs(v *choice.Constraints) bool {
-	refusesDirectClients := len(v.Direct) > 0 && len(v.TakenOver) > 0
+	hasDirectClients := v.PeersAreDirect || len(v.Direct) > 0
+	refusesDirectClients := hasDirectClients && len(v.TakenOver) > 0
 	return needsTrials(v) || v.Persistence > 0 || v.LocalExcluded || refusesDirectClients
 }
 
 // setLocalQuota lets the Offload leave the next n connections to this host.
 func (c *flowCounters) setLocalQuota(n int) {
-	c.QuotaLimit.Store(c.QuotaUsed.Load() + uint32(min(max(n, 0), math.MaxInt32)))
+	c.QuotaLimit.Store(c.QuotaUsed.Load() + uint64(min(max(n, 0), math.MaxInt32)))
 }

@@ -181,10 +181,10 @@ func (e control) ServiceStats(service string) flowcount.ServiceStats {
 
 func (s *serviceState) stats() flowcount.ServiceStats {
 	return flowcount.ServiceStats{
-		Served:        s.count.served.Load() + uint64(s.local.QuotaUsed.Load()),
-		RedirectedOut: s.count.redirectedOut.Load() + uint64(s.local.PortReuses.Load()),
+		Served:        s.count.served.Load() + s.local.QuotaUsed.Load(),
+		RedirectedOut: s.count.redirectedOut.Load() + s.local.PortReuses.Load(),
 		Refused:       s.count.refused.Load(),
-		RedirectedIn:  s.count.redirectedIn.Load() + uint64(s.local.RedirectedIn.Load()),
+		RedirectedIn:  s.count.redirectedIn.Load() + s.local.RedirectedIn.Load(),
 	}
 }
 

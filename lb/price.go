@@ -18,26 +18,39 @@ func (h *Host) IsFartherThan(other *Host) bool { return h.Price-other.Price > ot
 // For example, a host gets 40 connections a second. Its peer answers in 100 ms, and costs 90 ms more. If the host were
 // as quick as the peer, 4 requests would wait there. Each further one is a delay of 25 ms, so the price is worth 4 of
 // them. The peer therefore gets the clients that find more than 8 requests waiting. However low the price is, they must
-// find more than 7, since so many could be chance.
+// find more than 7, since so many could be chance. If the peer takes ten times its price to answer, only the
+// counts decide.
 //
 // Source: Little, "A Proof for the Queuing Formula: L = λW", Operations Research 9(3), 1961.
 func (h *Host) RoomBeforeSpillover(peer *Host) int {
+	if !peer.Eligible() {
+		return math.MaxInt32
+	}
 	price := peer.Price - h.Price
+	load := h.presentLoad()
+	untilRelief := min(loadrule.RoomBeforeRelief(load, peer.presentLoad()), math.MaxInt32)
+
+	// Long means hide a queue, since a wait counts for less than 3 s, and long polls count, too. But beside such waits
+	// the price is small, so the peer relieves the host as a near one would.
+	if peer.MeanWait > negligiblePrice*price {
+		return int(untilRelief)
+	}
 
 	// A burst makes a queue that may be gone at once. So spillover begins only when the host has proved to be slower.
 	isSlower := h.MeanWait > peer.MeanWait+price/2
-	if !isSlower || !peer.Eligible() {
+	if !isSlower {
 		return math.MaxInt32
 	}
 
 	// Averages alone would swing. The present queue decides, so spillover ends as soon as that is gone.
-	load := h.presentLoad()
 	expected := h.arrivalsIn(peer.MeanWait)
 	tolerable := max(loadrule.QueueLimit(expected), expected+h.arrivalsIn(price))
 	untilWorthwhile := tolerable + 1 - load.Waiting
-	untilRelief := loadrule.RoomBeforeRelief(load, peer.presentLoad())
 	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))
 }
+
+// negligiblePrice is how many times longer than a price a wait must be, so that the price does not matter.
+const negligiblePrice = 10
 
 // arrivalsIn returns how many connections the host gets in a time.
 func (h *Host) arrivalsIn(d time.Duration) int64 {

@@ -21,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/notices"
-	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/once"
@@ -77,7 +76,6 @@ type components struct {
 	monitor     *checks.Monitor
 	judge       *checks.Judge
 	usage       usage
-	downloads   price.Downloads
 	prober      *probe.Prober
 	templates   *persist.Keeper
 	standby     *takeover.Standby

@@ -384,6 +384,7 @@ func (r *router) step(events []cluster.Event) *cluster.Output {
 	now := time.Now()
 	current := r.view.Load()
 	members := r.table.Members(now)
+	far, nearUntil := r.findDistances(members)
 	out := r.membership.Step(cluster.Input{
 		Now:        now,
 		Members:    members,
@@ -396,7 +397,8 @@ func (r *router) step(events []cluster.Event) *cluster.Output {
 		NoTakeover: r.noTakeover,
 		Wanted:     r.listWanted(members),
 		Awaited:    r.listAwaited(current),
-		Far:        r.findFarPeers(members),
+		Far:        far,
+		NearUntil:  nearUntil,
 	})
 	r.publish(func(v *view) { v.cluster = out })
 	r.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
@@ -437,17 +439,20 @@ func (r *router) listAwaited(v *view) (ids []string) {
 	return ids
 }
 
-// findFarPeers says by ID whether a member is far. It leaves out those whose distance is unknown.
-func (r *router) findFarPeers(members []reports.Member) map[string]bool {
+// findDistances says by ID whether a member is far, and until when it cannot be.
+// It leaves out those whose distance is unknown.
+func (r *router) findDistances(members []reports.Member) (far map[string]bool, nearUntil map[string]time.Time) {
 	probed := r.prober.Results()
-	far := make(map[string]bool)
+	far = make(map[string]bool)
+	nearUntil = make(map[string]time.Time)
 	for i := range members {
 		id := members[i].ID
 		if distance, isKnown := probed.DistanceTo(id); isKnown {
 			far[id] = distance.IsFar
+			nearUntil[id] = distance.NearUntil
 		}
 	}
-	return far
+	return far, nearUntil
 }
 
 // applyOutput acts on the difference between an output and the one before.

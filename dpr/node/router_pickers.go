@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -52,11 +51,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 	)
 	for k, s := range services {
 		snap := snapshots[k]
-		if wrapper, ignoresPrice := s.Policy.(policies.IgnorePrice); ignoresPrice {
-			s.Policy = wrapper.Policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
-		} else {
-			r.setPrices(s.Name, snap, v.routes, members)
-		}
+		s.Policy = setPrices(s.Policy, snap, v.routes)
 		outcome := r.judge.Evaluate(s.forChecks(), snap, facts, now)
 		exclusions = append(exclusions, outcome.Exclusions...)
 		if outcome.HasEligiblePeer && !facts.Joining {
@@ -151,26 +146,22 @@ func (r *router) choosePolicy(s *Service, c *choice.Constraints, mustStay bool) 
 	}
 }
 
-// setPrices sets lb.Host.Price in a service's snapshot.
-func (r *router) setPrices(service string, snap *lb.Snapshot, routes map[string]route, members []reports.Member) {
-	hasDownloads := r.hasDownloads(service, members)
+// setPrices sets lb.Host.Price in a service's snapshot, as the wrapper around its policy asks. It returns the policy
+// without that wrapper.
+func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]route) lb.Policy {
+	pricesRelay := false
+	switch wrapper := policy.(type) {
+	case policies.IgnorePrice:
+		return wrapper.Policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
+	case policies.PriceRelayed:
+		policy = wrapper.Policy
+		pricesRelay = true
+	}
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = routes[h.ID].priced().Price(hasDownloads)
+		h.Price = routes[h.ID].priced().Price(pricesRelay)
 	}
-}
-
-// hasDownloads reports whether a service's responses are downloads. One host's word is enough, since a host with few
-// clients knows nothing about its responses.
-func (r *router) hasDownloads(service string, members []reports.Member) bool {
-	var longest uint32
-	for i := range members {
-		m := &members[i]
-		if report := frontends.FindService(m, service); report != nil && m.State != reports.Down {
-			longest = max(longest, report.ConnStats.ResponseBytes)
-		}
-	}
-	return r.downloads.Observe(service, longest, time.Now())
+	return policy
 }
 
 // isDryRun reports whether the service is only measured, and never redirected.
@@ -180,7 +171,7 @@ func (s *Service) isDryRun() bool {
 }
 
 // describeDryRun returns what this host has measured of a service, or nil if the service is balanced.
-func (r *router) describeDryRun(s *Service, members []reports.Member) *status.DryRun {
+func (r *router) describeDryRun(s *Service) *status.DryRun {
 	if !s.isDryRun() {
 		return nil
 	}
@@ -190,9 +181,8 @@ func (r *router) describeDryRun(s *Service, members []reports.Member) *status.Dr
 		Prices:    make(map[string]time.Duration),
 		Unhealthy: !r.monitor.Health(s.Name).Healthy,
 	}
-	hasDownloads := r.hasDownloads(s.Name, members)
 	for peer, route := range r.view.Load().routes {
-		run.Prices[peer] = route.priced().Price(hasDownloads)
+		run.Prices[peer] = route.priced().Price(false)
 	}
 	return run
 }

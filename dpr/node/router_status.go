@@ -83,7 +83,7 @@ func (r *router) Status() status.Status {
 			Conns:        r.usage.served(service.Name),
 			Waiting:      r.notifier.Waiting(service.Name),
 			Waits:        r.notifier.Waits(service.Name, time.Minute),
-			DryRun:       r.describeDryRun(&service, s.Members),
+			DryRun:       r.describeDryRun(&service),
 			NoUsablePeer: !slices.Contains(v.withPeer, service.Name),
 			Healthy:      r.monitor.Health(service.Name).Healthy,
 		}

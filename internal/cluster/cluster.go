@@ -63,6 +63,8 @@ type Input struct {
 	Awaited []string
 	// Far says by ID whether a peer is at another site. A peer that is left out stays as it was, or is near at first.
 	Far map[string]bool
+	// NearUntil has Peer.NearUntil for the peers that Far names.
+	NearUntil map[string]time.Time
 	// Lossy are the IDs of the peers whose paths lose many probes. Probes show that much sooner than reports do.
 	Lossy []string
 }
@@ -146,6 +148,7 @@ func (m *Machine) Step(in Input) *Output {
 	for _, p := range m.peers {
 		if isFar, isKnown := in.Far[p.ID]; isKnown {
 			p.far = isFar
+			p.nearUntil = in.NearUntil[p.ID]
 		}
 		m.stepTakeover(p, &in)
 	}

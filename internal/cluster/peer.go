@@ -55,6 +55,8 @@ type Peer struct {
 	Takeover Takeover
 	// Far says that it is at another site, by the last Input that has named it, here or in an earlier router.
 	Far bool
+	// NearUntil is until when probes have ruled that out. The machine only keeps it for later probes.
+	NearUntil time.Time
 
 	pinned                      bool
 	lastSeen, diedAt, retiredAt time.Time
@@ -70,6 +72,7 @@ type peer struct {
 	reporting    bool      // Member is among the input's Members
 	timely       bool      // it is reporting, and its last report is not late
 	far          bool      // it is at another site
+	nearUntil    time.Time // until when probes have ruled that out
 	heardBadly   bool      // many of its reports were lost before the last one that came here
 	lossy        bool      // its path has lost many probes at some time since its last timely report
 	pinned       bool      // the flows that it serves for others outlive its router
@@ -98,6 +101,7 @@ type savedState struct {
 	hasStandby bool
 	expected   bool // it is not declared dead
 	far        bool
+	nearUntil  time.Time
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -252,7 +256,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 	if m.isDeclaredDead(p) {
 		died = p.diedAt
 	}
-	current := savedState{state: p.state, phase: p.takeover.Phase, hasStandby: hasStandby, expected: died.IsZero(), far: p.far}
+	current := savedState{state: p.state, phase: p.takeover.Phase, hasStandby: hasStandby, expected: died.IsZero(), far: p.far, nearUntil: p.nearUntil}
 	if current != p.saved {
 		p.saved = current
 		m.out.Save = true
@@ -267,6 +271,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		SyncFailed: p.sync.failed,
 		Takeover:   p.takeover.Takeover,
 		Far:        p.far,
+		NearUntil:  p.nearUntil,
 		pinned:     p.pinned,
 		lastSeen:   p.lastSeen,
 		diedAt:     died,

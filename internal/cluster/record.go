@@ -37,6 +37,8 @@ type Record struct {
 	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
 	// Far says that the host is at another site. Only the next router heeds it, which cannot measure that during a cut.
 	Far bool `json:"far,omitzero"`
+	// NearUntil is until when probes have ruled that out. It is for the next router, too.
+	NearUntil time.Time `json:"near_until,omitzero"`
 }
 
 // An Offer lists the addresses at which a host offers a service; see reports.ServiceReport.
@@ -111,6 +113,7 @@ func (p *Peer) record(now time.Time) Record {
 		HasStandby:  p.HasStandby,
 		TakenOver:   p.Takeover.Addrs,
 		Far:         p.Far,
+		NearUntil:   p.NearUntil,
 	}
 	if !p.diedAt.IsZero() {
 		r.DeclaredDead = true
@@ -257,6 +260,9 @@ func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p.detector.dead = r.State == Dead
 	p.rivalry.incarnation = r.Incarnation
 	p.far = inherited && r.Far
+	if inherited {
+		p.nearUntil = r.NearUntil
+	}
 	p.inherited = inherited && r.State < Dead
 	if inherited && r.HasStandby {
 		p.lastStandby = m.now

@@ -57,10 +57,10 @@ func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	defer h.mu.Unlock()
 	c := &h.own
 	step := now.UnixNano() / int64(historyStep)
-	if step <= c.Last {
+	if step == c.Last {
 		return
 	}
-	missed := min(step-c.Last-1, historySteps)
+	missed := min(max(step-c.Last-1, 0), historySteps) // If the clock was set back, the samples move back with it.
 	if c.Last == 0 {
 		missed = 0
 	}

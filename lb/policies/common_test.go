@@ -165,6 +165,7 @@ func scoring() map[string]lb.Policy {
 		"holders":                 Holders{Fallback: ResourceLoad{}},
 		"power-of-d, spillover":   Spillover{Policy: PowerOfD{}},
 		"power-of-d, no price":    IgnorePrice{Policy: PowerOfD{}},
+		"power-of-d, relayed":     PriceRelayed{Policy: PowerOfD{}},
 		"least-connections, slow": &SlowStart{Policy: LeastConnections{}},
 		"rendezvous, slow":        &SlowStart{Policy: Rendezvous{}},
 	}

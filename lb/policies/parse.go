@@ -84,7 +84,7 @@ func Names() []string {
 // as in "least-connections" or "power-of-d:d=3,gain=1". If the name or a parameter is wrong, the
 // error lists the valid ones. Every policy also takes slow-start, which is the Window of a
 // [SlowStart] around it; 0, the default, means none.
-// Those that heed prices take price=ignore, which puts [IgnorePrice] around them.
+// Those that heed prices take price=ignore or price=relayed, which put [IgnorePrice] or [PriceRelayed] around them.
 //
 // Most parameters are fields of the policy's type. For [ResourceLoad], the four shares are
 // Demand, at is DemandAt, and full is WhenFull. For [LeastConnections], waiting=ignore is IgnoreWaiting.
@@ -108,8 +108,9 @@ func build(name, list string, newPolicy func(*params) lb.Policy) (lb.Policy, err
 		warm := newPolicy(&params{given: p.given}) // with params of its own, so that the usage is not recorded twice
 		policy = &SlowStart{Policy: policy, WarmPolicy: warm, Window: window}
 	}
-	if p.takesPrice && p.ignores("price") {
-		policy = IgnorePrice{policy}
+	if p.takesPrice {
+		wrapped := []lb.Policy{policy, IgnorePrice{policy}, PriceRelayed{policy}}
+		policy = wrapped[p.enum("price", "use", "ignore", "relayed")]
 	}
 	for _, key := range slices.Sorted(maps.Keys(p.given)) {
 		if !slices.Contains(p.known, key) {

@@ -47,7 +47,7 @@ func TestParse(t *testing.T) {
 func TestParseErrors(t *testing.T) {
 	const names = "least-connections, power-of-d, random, rr, rendezvous, maglev, geometric, resource, stay"
 	const slow = "slow-start (0s to 24h0m0s, default 0s)"
-	const price = ", price (use or ignore, default use)"
+	const price = ", price (use or ignore or relayed, default use)"
 	const gain = "gain (1 to 2147483647, default 1), max-age (0s to 24h0m0s, default 0s), waiting (use or ignore, default use), " + slow + price
 	const powerOfD = "d (1 to 8, default 2), gain (1 to 2147483647, default 2), " + slow + price
 	for spec, want := range map[string]string{

@@ -46,6 +46,20 @@ func (p IgnorePrice) Build(s *lb.Snapshot) lb.Picker {
 // Validate returns an error if Policy is nil.
 func (p IgnorePrice) Validate() error { return validateInner("IgnorePrice.Policy", p.Policy) }
 
+// PriceRelayed wraps a policy, and makes a node put a price even on a near peer if that peer's replies come back through
+// this host. Use it for large downloads behind a source filter: each would load the uplinks of both hosts. It must be
+// the outermost wrapper. Without a node it changes nothing, since your program then sets the prices.
+type PriceRelayed struct {
+	// Policy chooses. Required; see [lb.Validate].
+	Policy lb.Policy
+}
+
+// Build implements [lb.Policy].
+func (p PriceRelayed) Build(s *lb.Snapshot) lb.Picker { return p.Policy.Build(s) }
+
+// Validate returns an error if Policy is nil.
+func (p PriceRelayed) Validate() error { return validateInner("PriceRelayed.Policy", p.Policy) }
+
 // editHosts returns a copy of a snapshot, in which edit has changed each host.
 func editHosts(s *lb.Snapshot, edit func(*lb.Host)) *lb.Snapshot {
 	edited := *s

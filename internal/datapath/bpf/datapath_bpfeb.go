@@ -32,10 +32,10 @@ type datapathCounter struct {
 	_            structs.HostLayout
 	Live         int32
 	Open         int32
-	RedirectedIn uint32
-	PortReuses   uint32
-	QuotaUsed    uint32
-	QuotaLimit   uint32
+	RedirectedIn uint64
+	PortReuses   uint64
+	QuotaUsed    uint64
+	QuotaLimit   uint64
 	Quiesced     uint32
 	Pad          uint32
 	Completed    [8]uint32

@@ -26,7 +26,8 @@ type canary struct {
 	on     nic
 }
 
-// makeCanaries returns a canary for each service, family and ingress interface.
+// makeCanaries returns a canary for each service, family and ingress interface. One without a carrier would lose its
+// canary. But no client comes by it, and it must not stop the others.
 func (known *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 	type path struct {
 		ifindex int
@@ -37,7 +38,7 @@ func (known *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 		for _, a := range s.Addrs {
 			on := known.addrs[a].ingress
 			p := path{ifindex: on.index, isIPv6: a.Is6()}
-			if on.index == 0 || covered[p] {
+			if on.index == 0 || !on.hasCarrier || covered[p] {
 				continue
 			}
 			covered[p] = true
@@ -108,7 +109,7 @@ func (d *Device) checkDelivery() error {
 	}
 	for i, c := range known.canaries {
 		if !arrived[firstCanaryPort+i] {
-			return fmt.Errorf("%s has no carrier, or a filter there drops clients' packets, which the router delivers through that interface's egress: "+
+			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))
 		}
 	}

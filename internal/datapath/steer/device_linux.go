@@ -23,6 +23,8 @@ type nic struct {
 	index int
 	name  string
 	mac   net.HardwareAddr // nil without Ethernet headers
+
+	hasCarrier bool
 }
 
 // An addrRole says what an address is to this host.

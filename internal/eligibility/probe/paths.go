@@ -66,6 +66,7 @@ type probeTarget struct {
 	tag       uint32        // the acknowledgment number of probes in the mode TunnelAndBack, which names this host
 	shared    bool          // the peer has the frontend, too
 	wasFar    bool          // earlier probes have found the peer far, perhaps those of an earlier router
+	nearUntil time.Time     // until when such probes keep it near
 	silent    bool          // the peer is silent, so lost probes are expected
 	unused    bool          // the peer has had no flows of this host lately
 	completed uint32        // counts the handshakes of clients on the path

@@ -274,6 +274,7 @@ func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list
 				tag:       probeTag(w.key, node, m.Node.Addr()),
 				shared:    frontends.PeerHas(m, frontend),
 				wasFar:    peer.Far,
+				nearUntil: peer.NearUntil,
 				silent:    m.State == reports.Stale || m.State == reports.Down,
 				unused:    !isInUse,
 				missed:    m.Missed,

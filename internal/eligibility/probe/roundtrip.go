@@ -14,6 +14,9 @@ import (
 // of many samples counts. And it scatters, while a distance gives the same time again and again.
 //
 // So a peer is near until it has proved to be far, and one quick reply makes it near again.
+// A full uplink delays all probes alike, as a distance does. But no queue makes a round trip shorter, so that one reply
+// keeps the peer near for a day.
+//
 // The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So the cluster's
 // state machine remembers the verdict while the peer is away. The next router inherits it if pinned state stays behind.
 //
@@ -24,8 +27,10 @@ import (
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
 	MaxRoundTrip = 300 * time.Millisecond
-	// nearRoundTrip is the round-trip time below which a far peer is near again. The gap keeps a peer from flapping.
-	nearRoundTrip = price.FarRoundTrip * 4 / 5
+	// nearFor is how long a quick reply keeps a peer near. That is renewed only once in nearRenewal, since each change is
+	// saved for the next router.
+	nearFor     = 24 * time.Hour
+	nearRenewal = time.Hour
 
 	// maxSamples is how many of the latest samples count. If all of them are long, the peer is far, however they scatter.
 	maxSamples = 32
@@ -46,6 +51,8 @@ type Distance struct {
 	RoundTrip time.Duration
 	// IsFar says that the peer has proved to be so far that redirects have a price.
 	IsFar bool
+	// NearUntil is until when a quick reply to a probe rules that out.
+	NearUntil time.Time `json:"-"`
 
 	recent time.Duration // what the last probes have taken, rounded down to a multiple of deadlineSlack
 }
@@ -89,8 +96,13 @@ func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 	}
 
 	least := slices.Min(f.samples)
-	found := Distance{RoundTrip: least, IsFar: f.judge(least), recent: f.findRecent()}
-	isAboutTheSame := found.IsFar == f.IsFar && agree(least, f.RoundTrip) && agree(found.Allowance(), f.Allowance())
+	found := Distance{RoundTrip: least, NearUntil: f.NearUntil, recent: f.findRecent()}
+	renewsNear := took < price.FarRoundTrip && f.NearUntil.Sub(sent) < nearFor
+	if renewsNear {
+		found.NearUntil = sent.Add(nearFor + nearRenewal)
+	}
+	found.IsFar = !sent.Before(found.NearUntil) && f.judge(least)
+	isAboutTheSame := !renewsNear && found.IsFar == f.IsFar && agree(least, f.RoundTrip) && agree(found.Allowance(), f.Allowance())
 	if !isFirst && isAboutTheSame {
 		return false // a change may make the node set up its peers again
 	}
@@ -108,10 +120,10 @@ func (f *distanceFilter) findRecent() time.Duration {
 	return took.Truncate(deadlineSlack)
 }
 
-// judge reports whether the peer is far, given its least sample.
+// judge reports whether a peer without a quick reply is far, given its least sample.
 func (f *distanceFilter) judge(least time.Duration) (isFar bool) {
 	if f.IsFar {
-		return least >= nearRoundTrip
+		return true
 	}
 	if least < price.FarRoundTrip || len(f.samples) < minSamples {
 		return false
@@ -134,7 +146,8 @@ func (f *distanceFilter) needsSamples() bool {
 	if f.IsFar {
 		return len(f.samples) < minSamples // the verdict is inherited, and the first replies may be late
 	}
-	return len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
+	isKnownNear := f.lastSent.Before(f.NearUntil)
+	return !isKnownNear && len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
 }
 
 // sendTimes remembers when the latest probes of a path were sent. It knows them by their ports. Their sequence numbers
@@ -171,8 +184,8 @@ func (p *pathTable) filterOf(to *probeTarget) *distanceFilter {
 			return x.distance
 		}
 	}
-	f := &distanceFilter{Distance: Distance{IsFar: to.wasFar}}
-	wasHandshakeQuick := 0 < to.handshake && to.handshake < nearRoundTrip
+	f := &distanceFilter{Distance: Distance{IsFar: to.wasFar, NearUntil: to.nearUntil}}
+	wasHandshakeQuick := 0 < to.handshake && to.handshake < price.FarRoundTrip
 	if wasHandshakeQuick && !to.wasFar {
 		f.samples = []time.Duration{to.handshake}
 		f.RoundTrip = to.handshake

@@ -77,14 +77,15 @@ func TestDistances(t *testing.T) {
 		{"a LAN", lan, nil, 0},
 		{"a slow start", during(0, 3*s, starved, lan), nil, 0},
 		{"starved for a while", during(10*s, 35*s, starved, lan), nil, 0},
-		{"starved for long", during(10*s, 80*s, starved, lan), []time.Duration{80 * s, 82 * s}, 0},
+		{"starved for long", during(10*s, 80*s, starved, lan), nil, 0},
+		{"a start behind a full uplink", during(0, 80*s, between(30*ms, 31*ms), lan), []time.Duration{2 * s, 82 * s}, 0},
 		{"a cloud", between(2*ms, 3*ms), nil, 2 * ms},
 		{"another site", between(30*ms, 31*ms), []time.Duration{2 * s}, 30 * ms},
 		{"just beyond the pace of new probes", between(101*ms, 102*ms), []time.Duration{2 * s}, 101 * ms},
 		{"another continent", between(300*ms, 301*ms), []time.Duration{2 * s}, 300 * ms},
 		{"a path that jitters", between(30*ms, 60*ms), []time.Duration{4 * s}, 50 * ms},
-		{"at the threshold", during(40*s, 90*s, between(45*ms/10, 5*ms), between(5*ms, 55*ms/10)), []time.Duration{2 * s}, 5 * ms},
-		{"a longer route", during(0, 20*s, lan, between(30*ms, 31*ms)), []time.Duration{60 * s}, 30 * ms},
+		{"at the threshold", during(40*s, 90*s, between(45*ms/10, 5*ms), between(5*ms, 55*ms/10)), []time.Duration{2 * s, 42 * s}, 5 * ms},
+		{"a full uplink", during(0, 20*s, lan, between(30*ms, 31*ms)), nil, 30 * ms},
 		{"a much longer route, just now", during(0, 176*s, between(30*ms, 31*ms), between(270*ms, 271*ms)), []time.Duration{2 * s}, 250 * ms},
 		{"one late reply, just now", during(179*s, 180*s, between(200*ms, 201*ms), lan), nil, 0},
 	} {
@@ -98,6 +99,19 @@ func TestDistances(t *testing.T) {
 			require.Equal(t, MaxRoundTrip, results.Allowance("one that has never replied"))
 		})
 	}
+}
+
+// A peer that an earlier router has found near gets the price of a longer route when its day is over.
+func TestNearnessIsInheritedAndEnds(t *testing.T) {
+	start := time.Now()
+	var earlier distanceFilter
+	earlier.add(start, start.Add(ms))
+	f := new(pathTable).filterOf(&probeTarget{nearUntil: earlier.NearUntil})
+	sent := start
+	for ; !f.IsFar && sent.Sub(start) < 48*time.Hour; sent = sent.Add(time.Minute) {
+		f.add(sent, sent.Add(30*ms))
+	}
+	require.InDelta(t, 25, sent.Sub(start).Hours(), 1)
 }
 
 func TestPeerThatWasFarNeedsNoNewProof(t *testing.T) {

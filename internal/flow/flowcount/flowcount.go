@@ -11,13 +11,13 @@ type Counters struct {
 	// flows. They differ because packets that end a flow may be forged.
 	Live, Open atomic.Int32
 	// RedirectedIn is the number of connections that peers have redirected to this host.
-	RedirectedIn atomic.Uint32
+	RedirectedIn atomic.Uint64
 	// PortReuses is the number of connections that reused the ports of an offloaded flow, and went
 	// to its host without the engine.
-	PortReuses atomic.Uint32
+	PortReuses atomic.Uint64
 	// QuotaUsed is the number of TCP connections that the Offload has left to this host without the engine. It may do
-	// so until QuotaUsed reaches QuotaLimit; see lb.QuotaPicker. Both may wrap.
-	QuotaUsed, QuotaLimit atomic.Uint32
+	// so until QuotaUsed reaches QuotaLimit; see lb.QuotaPicker.
+	QuotaUsed, QuotaLimit atomic.Uint64
 	// Quiesced is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
 	Quiesced atomic.Uint32
 	_        uint32
@@ -30,7 +30,8 @@ type Counters struct {
 func (c *Counters) Reset() {
 	c.Live.Store(0)
 	c.Open.Store(0)
-	for _, n := range []*atomic.Uint32{&c.RedirectedIn, &c.PortReuses, &c.QuotaUsed, &c.QuotaLimit, &c.Quiesced} {
+	c.Quiesced.Store(0)
+	for _, n := range []*atomic.Uint64{&c.RedirectedIn, &c.PortReuses, &c.QuotaUsed, &c.QuotaLimit} {
 		n.Store(0)
 	}
 	for i := range c.Completed {

@@ -17,6 +17,21 @@ import (
 // In these situations the hosts have routes, guests and programs that were not set up with carom in mind.
 var hostSituations = []situation{
 	{
+		// The cable of another interface with a service's address is pulled.
+		name: "second-link-down", hosts: 2, warns: []string{"path-broken", "lost", "some of a peer's addresses"},
+		arrange: func(s *site) {
+			s.host(1).shell("ip link add eth1 type veth peer name cable; ip link set eth1 up; ip link set cable up; ip addr add 10.0.0.1/24 dev eth1")
+			s.host(1).config["services"] = "[{name: web, port: 80}, {name: private, port: 81, addrs: [10.0.0.1], check: /bin/true}]"
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.host(1).shell("ip link set cable down")
+			time.Sleep(settleTime)
+			s.exchangeOnAll()
+			holdConnections(s)
+		},
+	},
+	{
 		// The gateway drops direct replies, and a filter on h1 drops the relayed ones, which it knows by their TTL.
 		name: "replies-filtered", warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {

@@ -3,6 +3,7 @@ package field
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -19,6 +20,16 @@ import (
 
 // In these situations a host with a table of flows could do worse than one without.
 var limitSituations = []situation{
+	{
+		// A drained host gets more lookups than its table holds.
+		name: "lookups-crowd-table", hosts: 2, noNAT: true, warns: []string{"table-filling"},
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", withGame)
+			s.host(1).config["max_flows"] = "4096"
+		},
+		play: crowdWithLookups,
+	},
 	{
 		// More forged datagrams reach h1 than its tables have room for.
 		name:    "udp-flood",
@@ -277,4 +288,26 @@ func forgePacket(protocol uint8, from netip.AddrPort, to *host) []byte {
 	}
 	header.PutChecksum(payload, protocol, &src, &dst)
 	return packet
+}
+
+func crowdWithLookups(s *site) {
+	h1 := s.host(1)
+	visitors := visitorsOf(h1, "udp")
+	sessions := s.sessions(visitors, 80)
+	before := s.keepHosts(sessions, func() {})
+	if s.control {
+		return
+	}
+	require.Len(s.t, before, 2)
+	h1.drain()
+	for i := range 2300 {
+		c, err := s.dialFrom("udp", 10000+i, h1)
+		require.NoError(s.t, err)
+		require.NoError(s.t, errors.Join(c.readGreeting(""), c.Close())) // A resolver asks for both address families.
+		require.Equal(s.t, "h2", c.server, "lookup %d", i)
+		if i > 1300 {
+			time.Sleep(12 * time.Millisecond) // The table is crowded, and has room for a few seconds of lookups.
+		}
+	}
+	require.Equal(s.t, before, s.keepHosts(sessions, func() {}), "idle sessions keep their hosts")
 }

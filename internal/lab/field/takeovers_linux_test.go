@@ -58,14 +58,14 @@ func outliveEntryHost(s *site, frontends ...netip.Addr) {
 
 	logtest.Expect(s.t, logtest.Outage)
 	h1.stopRouter(unix.SIGKILL)
-	require.NoError(s.t, s.lab.Unplug(h1.Host))
+	require.NoError(s.t, s.lab.SetLink(h1.Host, false))
 	s.closeHeld(func(c *connection) bool { return c.server == "h1" })
 	s.awaitLog("address-taken")
 	holdAtEachPeer()
 
 	h1.router = h1.spawnRouter()
 	require.True(s.t, h1.router.awaitStart(s.t))
-	require.NoError(s.t, s.lab.Plug(h1.Host))
+	require.NoError(s.t, s.lab.SetLink(h1.Host, true))
 	s.awaitLog("address-returned")
 	s.startRouters()
 	holdAtEachPeer()

@@ -42,7 +42,7 @@ func (s *simulation) oneWay(from, to int32) time.Duration {
 	return lifetimes(s.sc.RoundTrip) / 2
 }
 
-// setPrices sets the prices in a balancer's snapshot, as a router does for short responses.
+// setPrices sets the prices in a balancer's snapshot, as a router does by default.
 func (s *simulation) setPrices(c *balancer) {
 	if _, ignoresPrice := c.policy.(policies.IgnorePrice); ignoresPrice || s.sc.Sites == 0 {
 		return

@@ -47,7 +47,7 @@ func (m *Meter) Sample(waiting int, now time.Duration) {
 func (m *Meter) Read(served uint64, now time.Duration) (rate float64, meanWait time.Duration) {
 	m.Sample(m.waiting, now)
 	elapsed := (now - m.readAt).Seconds()
-	begun := float64(served - min(m.served, served)) // a part of the count may wrap around
+	begun := float64(served - min(m.served, served)) // a service that was removed and added counts anew
 	m.readAt = now
 	m.served = served
 	if !m.wasRead {

@@ -10,11 +10,11 @@ import (
 const ms = time.Millisecond
 
 func TestPrices(t *testing.T) {
-	const page, download = 60_000, 2_000_000
+	const page, download = false, true
 	for name, tt := range map[string]struct {
-		path  Path
-		bytes uint32
-		want  time.Duration
+		path        Path
+		pricesRelay bool
+		want        time.Duration
 	}{
 		"downloads on a LAN":           {Path{}, download, 0},
 		"a router that starts slowly":  {Path{RoundTrip: 50 * ms}, page, 0},
@@ -23,23 +23,8 @@ func TestPrices(t *testing.T) {
 		"another site":                 {Path{RoundTrip: 30 * ms, IsFar: true, RepliesReturn: true}, page, 90 * ms},
 		"one that may reply by itself": {Path{RoundTrip: 30 * ms, IsFar: true}, page, 45 * ms},
 	} {
-		require.Equal(t, tt.want, tt.path.Price(new(Downloads).Observe("web", tt.bytes, time.Now())), name)
+		require.Equal(t, tt.want, tt.path.Price(tt.pricesRelay), name)
 	}
-}
-
-func TestDownloadsDoNotFlap(t *testing.T) {
-	var d Downloads
-	now := time.Now()
-	observe := func(kilobytes uint32) bool {
-		now = now.Add(10 * time.Second)
-		return d.Observe("web", kilobytes<<10, now)
-	}
-	require.False(t, observe(250))
-	for _, kilobytes := range []uint32{260, 250, 200, 240, 250, 0, 250, 60, 60} {
-		require.True(t, observe(kilobytes), kilobytes)
-	}
-	require.False(t, d.Observe("api", 0, now))
-	require.False(t, observe(60))
 }
 
 func TestMeterFollowsItsClients(t *testing.T) {

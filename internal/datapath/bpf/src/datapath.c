@@ -237,7 +237,7 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
 	__u32 key = s->counter;
 	struct counter *c = key ? bpf_map_lookup_elem(&counters, &key) : 0;
 
-	if (!c || (__s32)(c->quota_limit - c->quota_used) <= 0)
+	if (!c || c->quota_used >= c->quota_limit)
 		return 0;
 	/* The stack would refuse the SYN, and the engine must have seen it to try another host. */
 	if (!has_listener(skb, p, &p->flow))
@@ -246,7 +246,7 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
 	return 1;
 }
 
-/* flow_track_datagram records a datagram of a flow of the map. The engine decides what follows from that. */
+/* flow_track_datagram records a request of a flow of the map. The engine decides what follows from that. */
 static __always_inline void flow_track_datagram(struct packet *p, struct flow *f)
 {
 	const __u32 now = udp_ticks();
@@ -255,6 +255,14 @@ static __always_inline void flow_track_datagram(struct packet *p, struct flow *f
 		f->last_seen = now;
 	if (f->datagrams < SESSION_DATAGRAMS && has_own_header(p))
 		f->datagrams++;
+}
+
+/* flow_track_reply records a relayed reply of a UDP flow. It is not counted, or a lookup would pass for a session. */
+static __always_inline void flow_track_reply(struct packet *p, struct flow *f)
+{
+	f->last_seen = udp_ticks();
+	if (has_own_header(p))
+		f->seen_reply = 1;
 }
 
 /* flow_mark_reset_earlier records that a client resets an earlier connection on the flow's ports. That tells the
@@ -994,7 +1002,7 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	if (!f || f->peer != sender || decrement_ttl(skb, p))
 		return drop(STAT_UNSOLICITED);
 	if (p->flow.protocol == IPPROTO_UDP) {
-		flow_track_datagram(p, f);
+		flow_track_reply(p, f);
 	} else if (f->state == FLOW_OPENING && is_from_earlier_connection(p, f)) {
 		/* The client will answer with a reset, which may come later than the engine's timers. */
 		flow_mark_reset_earlier(f);

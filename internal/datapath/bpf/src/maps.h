@@ -91,7 +91,7 @@ struct flow {
 	__u32 counter;    /* index in counters */
 	__u32 state;      /* TCP: enum flow_state */
 	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
-	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
+	__u8 seen_reply;  /* a SYN-ACK or a UDP reply has passed, though the engine may not have read it yet */
 	__u8 many_syns;   /* another SYN or connection has had these ports, so client_seq may be a forger's */
 	__u8 path;       /* index in completed of struct counter */
 	__u8 quic;        /* id_len, ids_shown and id_tag are in use; see quic.h */
@@ -99,7 +99,7 @@ struct flow {
 	__u8 ids_shown;   /* how many packets have gone to the engine in the tick last_seen */
 	__u8 reset_earlier; /* TCP: since its latest SYN, the client has reset an earlier connection, or is about to */
 	__u32 id_tag;     /* stands for the last ID that the engine has seen */
-	__u32 datagrams;  /* UDP: how many have passed, up to SESSION_DATAGRAMS */
+	__u32 datagrams;  /* UDP: how many the client has sent, up to SESSION_DATAGRAMS */
 };
 
 struct {
@@ -192,8 +192,8 @@ struct {
 /* Counts the flows of one service on one host, like flowcount.Counters. */
 struct counter {
 	__s32 live, open;
-	__u32 redirected_in, port_reuses;
-	__u32 quota_used, quota_limit;
+	__u64 redirected_in, port_reuses;
+	__u64 quota_used, quota_limit;
 	__u32 quiesced, pad; /* the map rounds the size up to 8 bytes */
 	__u32 completed[NUM_PATHS];
 };
