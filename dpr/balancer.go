@@ -25,6 +25,7 @@ type balancer struct {
 	picker lb.Picker
 	peers  []PeerID
 	self   int                    // the index of this host, or -1
+	twin   *service               // the service that TemplatesOf names, or nil
 	fault  atomic.Pointer[string] // what the policy did wrong
 }
 

@@ -122,7 +122,7 @@ func (c *changingCluster) mayChange() {
 		c.constraints.Persistence = persistence - c.constraints.Persistence
 	case "ejection":
 		kind := choice.EjectionKind(rapid.IntRange(0, int(choice.ServerFails)).Draw(c.rt, "guess"))
-		c.constraints.Ejections = guessing(kind, host())
+		c.constraints.Ejections = ejecting(kind, host())
 	case "refusal":
 		c.constraints.LocalExcluded = !c.constraints.LocalExcluded
 	}

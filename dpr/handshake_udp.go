@@ -19,6 +19,9 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	if b.Peer == ThisHost {
 		return true // An earlier error has made the flow leave the peer.
 	}
+	if r.balancer.twin != nil {
+		return false // The browser goes back to TCP, and keeps its session.
+	}
 	refused := r.engine.refusals.find(*j.hash, r.now).with(b.Peer)
 	if _, found := r.placer.placeAgain(&j, refused.hosts(), preferThisHost); !found {
 		return false

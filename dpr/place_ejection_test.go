@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
-// guessing returns the same guess about all paths to some hosts.
-func guessing(kind choice.EjectionKind, hosts ...string) (guesses []choice.Ejection) {
+// ejecting returns the same guess about all paths to some hosts.
+func ejecting(kind choice.EjectionKind, hosts ...string) (guesses []choice.Ejection) {
 	for _, host := range hosts {
 		for _, frontend := range []netip.Addr{vip.Addr(), vip6.Addr()} {
 			guesses = append(guesses, choice.Ejection{Host: host, Frontend: frontend, Kind: kind})
@@ -38,7 +38,7 @@ func TestOneFlowInAHundredTriesAFailingServer(t *testing.T) {
 	eachKindOfFlow(t, func(v *persistentClient) {
 		require.Equal(t, "h2", v.dial(), "the policy's choice")
 		for _, service := range []string{"web", "dns"} {
-			require.NoError(t, v.SetConstraints(service, choice.Constraints{Ejections: guessing(choice.ServerFails, "h2")}))
+			require.NoError(t, v.SetConstraints(service, choice.Constraints{Ejections: ejecting(choice.ServerFails, "h2")}))
 		}
 		trials := 0
 		for range 505 {
@@ -53,7 +53,7 @@ func TestOneFlowInAHundredTriesAFailingServer(t *testing.T) {
 func TestNoFlowTriesALossyPath(t *testing.T) {
 	eachKindOfFlow(t, func(v *persistentClient) {
 		require.Equal(t, "h2", v.dial(), "the policy's choice")
-		guesses := append(guessing(choice.Lossy, "h2"), guessing(choice.ServerFails, "h3")...)
+		guesses := append(ejecting(choice.Lossy, "h2"), ejecting(choice.ServerFails, "h3")...)
 		for _, service := range []string{"web", "dns"} {
 			require.NoError(t, v.SetConstraints(service, choice.Constraints{Ejections: guesses}))
 		}
@@ -66,7 +66,7 @@ func TestNoFlowTriesALossyPath(t *testing.T) {
 func TestTrialsNeedAPolicyThatRedirects(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	v.choose("self")
-	require.NoError(t, v.SetConstraints("web", choice.Constraints{Ejections: guessing(choice.ServerFails, "h2"), NoTrials: true}))
+	require.NoError(t, v.SetConstraints("web", choice.Constraints{Ejections: ejecting(choice.ServerFails, "h2"), NoTrials: true}))
 	for range 202 {
 		require.Equal(t, "self", v.dial())
 	}
@@ -75,7 +75,7 @@ func TestTrialsNeedAPolicyThatRedirects(t *testing.T) {
 func TestPersistentClientsMakeNoTrials(t *testing.T) {
 	for name, kind := range ejectingKinds {
 		eachKindOfFlow(t, func(v *persistentClient) {
-			v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = guessing(kind, "h2") })
+			v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = ejecting(kind, "h2") })
 			for range 202 {
 				v = v.next()
 				require.NotEqual(t, "h2", v.dial(), name)
@@ -88,7 +88,7 @@ func TestBoundClientStaysAtAnEjectedPeer(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
 	v.setCandidates(nil)
 	require.Equal(t, "h2", v.dial())
-	v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = guessing(choice.NoHandshake, "h2") })
+	v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = ejecting(choice.NoHandshake, "h2") })
 	require.Equal(t, "h2", v.dial())
 
 	sent := handshake{fixture: v.fixture}.after(160 * time.Millisecond)
@@ -103,7 +103,7 @@ func TestEjectedPeerIsTheLastResort(t *testing.T) {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			h.choose("self")
 			require.Equal(t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
-			require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: guessing(kind, "h2")}))
+			require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: ejecting(kind, "h2")}))
 			h.fromNetwork(h.reset(0))
 			sent := h.after(0)
 			require.Len(t, sent, 1, name)
@@ -122,7 +122,7 @@ func TestBoundClientWaitsAsLongForALostReply(t *testing.T) {
 		v.setCandidates(nil)
 		require.Equal(t, "h2", v.dial())
 		v.complete("h2", false)
-		v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = guessing(kind, "h2") })
+		v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = ejecting(kind, "h2") })
 
 		h := handshake{fixture: v.fixture, from: netip.AddrPortFrom(client.Addr(), 9), to: vip}
 		h.send(syn, 1000, 0)
@@ -135,7 +135,7 @@ func TestBoundClientWaitsAsLongForALostReply(t *testing.T) {
 }
 
 func TestGuessGetsNoClientRefused(t *testing.T) {
-	for want, guesses := range map[string][]choice.Ejection{wasReset: nil, "h2": guessing(choice.ServerFails, "h2")} {
+	for want, guesses := range map[string][]choice.Ejection{wasReset: nil, "h2": ejecting(choice.ServerFails, "h2")} {
 		v := &persistentClient{newFixture(t, small), client, vip}
 		v.choose("") // the policy finds all eligible hosts full
 		require.NoError(t, v.SetConstraints("web", choice.Constraints{Ejections: guesses}))

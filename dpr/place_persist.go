@@ -12,6 +12,9 @@ import (
 // Anybody can forge a SYN in a client's name. So a SYN only proposes another host, and the client is moved there when
 // it has acknowledged that host's SYN-ACK.
 //
+// A QUIC service may use the templates of a TCP service, its twin. It moves a client only from a host that cannot serve
+// TCP either, and only once the QUIC handshake with the proposed host is over.
+//
 // Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is full, new
 // clients are placed by a stateless rule, much as SYN cookies stand in for a full queue.
 
@@ -30,6 +33,9 @@ func (pl placer) placePersistent(j *job) placement {
 		slot.touch(pl.millis)
 		if at, holds := pl.followTemplate(j, pl.balancer.findHash(slot.host())); holds {
 			return at
+		}
+		if pl.isHeldByTCP(slot.host()) {
+			return placement{outcome: delayed} // The browser stays with TCP, and keeps its session.
 		}
 		at = pl.placeMovingClient(j, &slot)
 	}
@@ -77,7 +83,7 @@ func (pl placer) placeMovingClient(j *job, slot *templateSlot) placement {
 	host := pl.findCandidate(at.peer)
 	switch {
 	case host == nil || !at.hasHost():
-	case isSYN(j.hdr):
+	case isSYN(j.hdr), pl.balancer.twin != nil:
 		slot.propose(host.Hash)
 	default: // UDP has no handshake that could confirm the move
 		slot.bind(host.Hash, pl.millis, false)
@@ -97,6 +103,18 @@ func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, h
 		return placement{peer: peer, isSupervised: pl.ejectionOf(j, peer) == choice.NoHandshake}, true
 	}
 	return placement{outcome: delayed}, host.Awaited
+}
+
+// isHeldByTCP reports whether the service has a twin, whose clients stay with a host.
+func (pl placer) isHeldByTCP(hash uint32) bool {
+	if pl.balancer.twin == nil {
+		return false
+	}
+	host := pl.balancer.twin.currentBalancer().findHash(hash)
+	if host == nil {
+		return false
+	}
+	return host.Usable || host.Awaited
 }
 
 // placeStateless chooses the same host for all flows of a client. That is this host, where the kernel also

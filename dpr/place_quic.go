@@ -90,7 +90,12 @@ func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkno
 	if !ok {
 		return false
 	}
-	if slot, _ := pl.lockTemplate(j, host); slot.entry != nil {
+	if slot, hash := pl.lockTemplate(j, host); slot.entry != nil {
+		// A short header follows the handshake.
+		confirmsMove := pl.balancer.twin != nil && hash == slot.proposedHost() && hash != slot.host()
+		if confirmsMove && !pl.isHeldByTCP(slot.host()) {
+			slot.move(hash, pl.millis)
+		}
 		slot.setIDLen(idLen)
 		slot.Unlock()
 	}

@@ -265,7 +265,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.send(syn, 1000, 0)
 			h.fromPeer("h2", h.accept(77))
 			if isDoubted {
-				require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: guessing(choice.InDoubt, "h2")}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: ejecting(choice.InDoubt, "h2")}))
 			}
 			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
 			for range repeats {
@@ -300,7 +300,7 @@ func TestSYNLeavesAReplyingPeerForAHostThatCanBeSupervised(t *testing.T) {
 			h.fromNetwork(h.accept(1 << 30))
 			h.requireForward(h.send(ack, 1001, 78), "h2")
 		}},
-		"before an ejected peer": {h1: lb.Draining, guesses: guessing(choice.NoCompletion, "h4"), then: func(h handshake, next dpr.Packet) {
+		"before an ejected peer": {h1: lb.Draining, guesses: ejecting(choice.NoCompletion, "h4"), then: func(h handshake, next dpr.Packet) {
 			require.Equal(h.t, dpr.ToStack, next.Verdict)
 		}},
 		"unless none is left": {h1: lb.Unhealthy, h4: lb.Unhealthy, then: func(h handshake, next dpr.Packet) {
@@ -527,7 +527,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: guessing(choice.NoHandshake, "h2")}))
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejections: ejecting(choice.NoHandshake, "h2")}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

@@ -42,6 +42,9 @@ func (e control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, c
 	if err == nil {
 		next.Constraints = constraints
 	}
+	if next.TemplatesOf != "" {
+		next.twin = v.serviceNamed(next.TemplatesOf, e.serviceIndex)
+	}
 	last := s.balancer.Swap(next)
 	if !slices.Equal(next.Failing, former.Failing) {
 		e.offloadSweep.isUrgent.Store(true)
@@ -137,7 +140,7 @@ func (v *view) refreshBalancers() {
 			continue
 		}
 		if c := s.balancer.Load(); c != nil {
-			next := &balancer{Constraints: c.Constraints, snap: c.snap, picker: c.picker, peers: peersOf(c.snap, v.ids), self: c.self}
+			next := &balancer{Constraints: c.Constraints, snap: c.snap, picker: c.picker, peers: peersOf(c.snap, v.ids), self: c.self, twin: c.twin}
 			next.fault.Store(c.fault.Load())
 			s.balancer.Store(next)
 		}

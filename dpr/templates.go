@@ -60,6 +60,9 @@ func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
 	key := *flow
 	key.ClientPort = 0
 	key.Port = 0
+	if twin := v.states[key.Service].currentBalancer().twin; twin != nil {
+		key.Service = twin.index
+	}
 
 	client := addrOf(key.Client)
 	isNeighbour := subnet.Of(client) == subnet.Of(v.addrs[key.Addr])

@@ -23,6 +23,7 @@ import (
 	"fmt"
 	"net/netip"
 	"reflect"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -209,6 +210,11 @@ type Snapshot struct {
 	// it before each choice. Peers push their counts only while it is being called, so other policies and
 	// idle entry hosts cause no traffic. It follows the rules of Pick.
 	Watch func()
+	// Persistent says that the service binds clients to hosts, so that the policy is asked only about new clients.
+	Persistent bool
+	// Memory is the same in all snapshots of a service, so a policy that is a plain value can keep state there. Use a key
+	// of a type of your own, as with context.WithValue. Package dpr/node sets it; elsewhere it may be nil.
+	Memory *sync.Map
 }
 
 // Self returns the index of the local host, the one with the flag Local, or -1 if there

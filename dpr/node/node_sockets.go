@@ -47,7 +47,7 @@ func (s *socketSet) remove(socket io.Closer) (service string, wasOpen bool) {
 	return service, wasOpen
 }
 
-// matching returns the open sockets that match. It calls match under mu.
+// matching returns the open sockets that match.
 func (s *socketSet) matching(match func(io.Closer) bool) (list []io.Closer) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,8 +60,15 @@ func (s *socketSet) matching(match func(io.Closer) bool) (list []io.Closer) {
 }
 
 // of returns the open sockets of a service.
-func (s *socketSet) of(service string) []io.Closer {
-	return s.matching(func(socket io.Closer) bool { return s.open[socket] == service })
+func (s *socketSet) of(service string) (list []io.Closer) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for socket, name := range s.open {
+		if name == service {
+			list = append(list, socket)
+		}
+	}
+	return list
 }
 
 // services returns the services that have ever had a socket.

@@ -1,7 +1,9 @@
 package node
 
 import (
+	"cmp"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -44,6 +46,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		udpDrains      []udpDrain
 		awaited        []string
 		needRouter     []string
+		memories       = make(map[string]*sync.Map)
 		persistence    = make(map[string]time.Duration)
 		withPeer       []string
 		someUseNotices bool // a service has current notices
@@ -51,6 +54,9 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 	)
 	for k, s := range services {
 		snap := snapshots[k]
+		memories[s.Name] = cmp.Or(r.memories[s.Name], new(sync.Map))
+		snap.Memory = memories[s.Name]
+		snap.Persistent = s.Persistence > 0
 		s.Policy = setPrices(s.Policy, snap, v.routes)
 		outcome := r.judge.Evaluate(s.forChecks(), snap, facts, now)
 		exclusions = append(exclusions, outcome.Exclusions...)
@@ -80,6 +86,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			persistence[s.Name] = s.Persistence
 			constraints.TemplatesUnsynced = r.templates.IsUnsynced()
 			constraints.QUIC = s.QUIC
+			constraints.TemplatesOf = s.findTCPTwin(services)
 		}
 		awaited = append(awaited, r.findAwaited(constraints)...)
 		isListening := facts.Joining || r.isListening(s.Name, now)
@@ -99,6 +106,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			r.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)
 		}
 	}
+	r.memories = memories
 	if !r.wait.isFrozen {
 		r.wait.bequest = needRouter
 	}

@@ -88,6 +88,7 @@ func (r *router) Status() status.Status {
 			Healthy:      r.monitor.Health(service.Name).Healthy,
 		}
 	}
+	s.UnlistedQUIC = r.current.Load().listUnlistedQUIC(r.parts.Network)
 	s.NoStandby = s.FindObstacle(r.standby.SharesLink)
 	return s
 }

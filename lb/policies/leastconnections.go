@@ -20,6 +20,9 @@ import (
 //  1. If this host's queue is longer than those of peers that have at most 9/8 of its connections, the one of these
 //     peers with the shortest queue is chosen.
 //  2. Otherwise the connections decide, but no peer is chosen whose queue is longer than this host's.
+//  3. A host that lacks many idle connections, as after a reload, catches up slowly: it gets at most 9/8 of its share
+//     of the new ones. That does not hold in a surge of clients, or if connections last less than 4 s on average. The
+//     rule needs [lb.Snapshot.Memory] and [lb.Host.Rate], which a node supplies.
 //
 // A queue is longer than one of n if it exceeds n + n/4 + 2, relative to weight. A host that may not serve has no
 // queue to compare with, and goes by connections.
@@ -62,6 +65,9 @@ func (p LeastConnections) build(s *lb.Snapshot) lb.Picker {
 	if local != noHost && !p.IgnoreWaiting && s.Hosts[local].Waiting != (lb.Gauge{}) {
 		l.queued = &s.Hosts[local]
 	}
+	if !p.IgnoreWaiting {
+		l.catchUp = newCatchUp(s, local, l.watched)
+	}
 	l.lastPick.Store(math.MinInt64)
 	return l
 }
@@ -71,6 +77,7 @@ type leastConnections struct {
 	watched  []int32   // the peers whose counts may be fresh
 	queued   *lb.Host  // the local host, or nil if queues are not compared
 	watch    func()    // the snapshot's Watch
+	catchUp  *catchUp
 	maxAge   time.Duration
 	margin   int64        // how many more connections than a peer this host may have, and still serve
 	lastPick atomic.Int64 // the time of the last choice
@@ -84,22 +91,33 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if p.watch != nil {
 		p.watch()
 	}
+	t := p.catchUp.nextTurn(now)
+	c := p.choose(f, &t, now)
+	if c.Action == lb.Redirect {
+		t.charge(c.Host)
+	} else {
+		t.charge(p.fallback.local)
+	}
+	return c
+}
+
+func (p *leastConnections) choose(f lb.Flow, t *turn, now time.Duration) lb.Choice {
 	previousPick := time.Duration(p.lastPick.Swap(int64(now)))
 	inBurst := previousPick > now-burstGap
 	d := draws(f.Conn)
-	if host, _ := p.findRelief(&d); host != noHost {
+	if host, _ := p.findRelief(t, &d); host != noHost {
 		return lb.Choice{Action: lb.Redirect, Host: host}
 	}
 	limit := queueLimitOf(p.queued)
-	best, fresh, pushed := p.lightestFresh(limit, &d)
+	best, fresh, pushed := p.lightestFresh(limit, t, &d)
 	switch {
 	case !fresh:
 		return p.fallback.Pick(f, now)
 	case best.host == noHost:
 		return lb.Choice{}
 	}
-	p.offerUnwatched(&best, limit, &d)
-	if p.fallback.local == noHost {
+	p.offerUnwatched(&best, limit, t, &d)
+	if p.fallback.local == noHost || t.skips(p.fallback.local) {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	own := p.fallback.hosts[p.fallback.local].Estimate()
@@ -136,7 +154,7 @@ func (l queueLimit) isExceeded(waiting int64, weight uint16) bool {
 
 // findRelief returns the peer that should relieve this host's longer queue, or noHost. This is rule 1 of
 // [LeastConnections]. room is how many of the next connections the rule leaves here, even if all of them wait.
-func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
+func (p *leastConnections) findRelief(t *turn, d *draws) (host int, room int64) {
 	best := lightest{host: noHost}
 	room = math.MaxInt32
 	if p.queued == nil {
@@ -152,10 +170,10 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 		if _, pushed := h.FreshConns(); !pushed && h.Age > 0 {
 			continue
 		}
-		peer := loadrule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
+		peer := loadOf(h)
 		untilRelief := loadrule.RoomBeforeRelief(own, peer)
 		room = min(room, untilRelief)
-		if untilRelief == 0 {
+		if untilRelief == 0 && !t.skips(int(i)) {
 			best.offerCount(int(i), peer.Waiting, h, d)
 		}
 	}
@@ -164,7 +182,7 @@ func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
 
 // lightestFresh returns the lightest of the peers whose counts are fresh and whose queues are within the limit. It also
 // reports whether any peer's count is fresh, and whether any was pushed.
-func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest, anyFresh, anyPushed bool) {
+func (p *leastConnections) lightestFresh(limit queueLimit, t *turn, d *draws) (_ lightest, anyFresh, anyPushed bool) {
 	idle := lightest{host: noHost}
 	busy := lightest{host: noHost}
 	for _, i := range p.watched {
@@ -179,7 +197,8 @@ func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest
 		anyFresh = true
 		anyPushed = anyPushed || pushed
 		knowsQueue := pushed || h.Age == 0
-		if knowsQueue && limit.isExceeded(int64(h.Waiting.Load()), h.Weight) {
+		hasLongerQueue := knowsQueue && limit.isExceeded(int64(h.Waiting.Load()), h.Weight)
+		if hasLongerQueue || t.skips(int(i)) {
 			continue
 		}
 		if conns == 0 {
@@ -197,13 +216,13 @@ func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest
 // offerUnwatched lets a random peer with an old count replace best, if it would be lighter even with twice
 // its reported count. So a flash crowd reaches all hosts, and not only the watched ones. A watched peer whose
 // notices are lost must not stay idle either, so its count is not doubled.
-func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, d *draws) {
+func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, t *turn, d *draws) {
 	i := p.fallback.peers[d.below(uint64(len(p.fallback.peers)))]
 	h := &p.fallback.hosts[i]
 	_, pushed := h.FreshConns()
 	isFresh := pushed || h.Age <= p.maxAge
 	bestIsNearlyIdle := best.load <= 2*defaultGain
-	if isFresh || bestIsNearlyIdle {
+	if isFresh || bestIsNearlyIdle || t.skips(int(i)) {
 		return
 	}
 	conns := h.Estimate()
@@ -223,8 +242,11 @@ func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, d *d
 // LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that
 // watch this host see that room, too, and will use it.
 func (p *leastConnections) LocalQuota() int {
+	if t := p.catchUp.peek(); t.isBehind(p.fallback.local) {
+		return 0 // Pick must pace each client.
+	}
 	// No peer is left out for its queue, since this host's own queue may grow with the next connections.
-	best, _, pushed := p.lightestFresh(queueLimit{}, new(draws))
+	best, _, pushed := p.lightestFresh(queueLimit{}, new(turn), new(draws))
 	if best.host == noHost {
 		return p.fallback.LocalQuota()
 	}
@@ -242,6 +264,6 @@ func (p *leastConnections) LocalQuota() int {
 	if pushed {
 		room /= 2
 	}
-	_, untilRelief := p.findRelief(new(draws))
+	_, untilRelief := p.findRelief(new(turn), new(draws))
 	return min(room, int(untilRelief))
 }

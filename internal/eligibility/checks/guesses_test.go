@@ -190,7 +190,7 @@ func TestGuessesOnlyWithdrawHelp(t *testing.T) {
 		byFacts := plain.learn(facts, ownClientsFirst{})
 		byGuesses := guessing.learn(withEjections(t, facts, service.Proto), ownClientsFirst{})
 		withdrawn += len(byGuesses.Exclusions) - len(byFacts.Exclusions)
-		require.Equal(t, byFacts.LocalEligible, byGuesses.LocalEligible)
+		require.Equal(t, byFacts.NeedsRouter, byGuesses.NeedsRouter)
 		require.Equal(t, byFacts.Constraints.PeersAreDirect, byGuesses.Constraints.PeersAreDirect)
 		require.Equal(t, byFacts.Constraints.Failing, byGuesses.Constraints.Failing, "with BPF these flows move without a packet")
 		if service.Persistence > 0 {

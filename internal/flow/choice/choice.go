@@ -46,6 +46,8 @@ type Constraints struct {
 	Persistence time.Duration
 	// QUIC says that a new UDP flow may continue the connection of another flow. It needs Persistence.
 	QUIC bool
+	// TemplatesOf names a persistent TCP service whose templates a QUIC service uses in place of its own, or is empty.
+	TemplatesOf string
 	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
 	// Hosts are those of the snapshot, and those that have just left it. Only LocalExcluded and Persistence need them.

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/util/loadrule"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -98,6 +99,11 @@ func (c *Record) describe(seen []Candidate, self string) string {
 		return text
 	}
 	redirected := c.choice.Action == lb.Redirect
+	server := own
+	if redirected {
+		server = chosen
+	}
+	paced := c.findPaced(seen, server)
 	switch {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
@@ -108,6 +114,9 @@ func (c *Record) describe(seen []Candidate, self string) string {
 		return "this host serves no connections itself"
 	case redirected && !seen[own].Eligible:
 		return fmt.Sprintf("%s may get no new connections: %s", self, ineligibleReason(&seen[own]))
+	case paced != nil:
+		return fmt.Sprintf("%s had only %s, but is catching up: those that it lacks are idle, so it gets little more than its share of new ones",
+			paced.ID, connections(paced.Connections))
 	case redirected && chosen >= 0 && c.fresh[chosen] && c.waiting[chosen] < c.waiting[own]:
 		return compareCounts(&seen[chosen], &seen[own])
 	case redirected && chosen >= 0:
@@ -125,6 +134,26 @@ func (c *Record) describe(seen []Candidate, self string) string {
 		}
 	}
 	return fmt.Sprintf("%s was dialled, and had %s: no other host was clearly better", self, connections(seen[own].Connections))
+}
+
+// findPaced returns a host that the default policy has passed over although it is far behind the serving host, and has no
+// longer queue. It returns nil if there is none.
+func (c *Record) findPaced(seen []Candidate, server int) *Candidate {
+	policy, isDefault := c.summary.policy.(policies.LeastConnections)
+	if !isDefault || policy.IgnoreWaiting || server < 0 {
+		return nil
+	}
+	loadOf := func(i int) loadrule.Load {
+		return loadrule.Load{Conns: int64(c.conns[i]), Waiting: int64(c.waiting[i]), Weight: int64(seen[i].Weight)}
+	}
+	for i := range seen {
+		isComparable := seen[i].Eligible && seen[i].Waiting != nil && seen[i].Price == 0
+		hasLongerQueue := loadOf(i).Waiting > loadrule.QueueLimit(loadOf(server).Waiting)
+		if isComparable && !hasLongerQueue && loadrule.IsBehind(loadOf(i), loadOf(server)) {
+			return &seen[i]
+		}
+	}
+	return nil
 }
 
 // compareCounts gives both measures of load, for two hosts whose Waiting is known.

@@ -44,6 +44,9 @@ func examineHost(f *findings, s *status.Status) {
 	if o := s.NoStandby; o.Cure != "" {
 		f.add("takeover", "", "note", fmt.Sprintf("if this host fails, no peer can take over its address (%s), so the clients that dial it fail: %s", o.Why, o.Cure))
 	}
+	for _, warning := range s.UnlistedQUIC {
+		f.add("persistence", "", "note", warning)
+	}
 	if s.DatapathStats.Bypassed != "" {
 		f.add("bridge", "", "bad", s.DatapathStats.Bypassed)
 	}

@@ -81,6 +81,8 @@ type Status struct {
 	NoTakeover string
 	// NoStandby says why no peer would take over this host's addresses; see [Status.FindObstacle].
 	NoStandby Obstacle
+	// UnlistedQUIC has a warning for each port of a persistent service that seems to offer HTTP/3, too.
+	UnlistedQUIC []string
 	// ResetsAtStop says that the router is part of a server, and that its redirected connections end with that program.
 	ResetsAtStop bool
 	// Aborted counts the connections that this host has reset because their entry host died.

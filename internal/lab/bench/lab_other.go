@@ -22,3 +22,5 @@ func runIdle(context.Context, *options) (*report, error) { return nil, errLinux 
 func runInstructions(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runMemory(context.Context, *options) (*report, error) { return nil, errLinux }
+
+func runRequests(context.Context, *options) (*report, error) { return nil, errLinux }

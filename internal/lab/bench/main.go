@@ -47,7 +47,7 @@ type options struct {
 	pause                 time.Duration
 	ipv6, short           bool
 	gossip, containers    bool
-	userspace             bool
+	userspace, requests   bool
 	json, doc             string
 }
 
@@ -57,6 +57,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
+	flag.BoolVar(&o.requests, "requests", false, "compare package httpload with HAProxy, for lasting HTTP/2 clients during a rolling reload")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
@@ -138,6 +139,8 @@ func run(ctx context.Context, o *options) error {
 		measure = runInstructions
 	case o.memory:
 		measure = runMemory
+	case o.requests:
+		measure = runRequests
 	case o.soak:
 		measure = runSoak
 	case o.faults:

@@ -65,7 +65,7 @@ var handshakeSituations = []situation{
 	},
 	{
 		// Too few clients have needed the tunnel for a verdict, so only their own flows know of it.
-		name: "rescued-then-restarted", warns: []string{logtest.Redispatches}, hosts: 2,
+		name: "relayed-then-restarted", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
 			filterAtGateway("ip", "198.51.100.1")(s)
 			s.host(1).config["weight"] = "0"

@@ -165,7 +165,7 @@ func member(n interface{ Control() node.Control }, id string) reports.Member {
 	return reports.Member{}
 }
 
-// A ring is two or three hosts and a client. Each host redirects everything to the next one.
+// A ring is two or three hosts and a client. Each host has a fixed peer to which it redirects, or none.
 type ring struct {
 	t       *testing.T
 	a, b, c *testNode // c is nil in a pair

@@ -44,8 +44,7 @@ func TestMain(m *testing.M) {
 		os.Exit(runEmbedder(spec))
 	}
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
-	// The parallel tests mostly wait. A cluster with a simulated clock never waits, and would starve the hosts that run by
-	// the real clock. So the tests of such clusters are not parallel, although their subtests may be.
+	// The parallel tests mostly wait.
 	parallel := "6"
 	if runtime.NumCPU() == 1 {
 		parallel = "3" // hosts that starve take each other for dead

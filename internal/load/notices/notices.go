@@ -81,15 +81,19 @@ func (t *Notifier) SetPeers(peers []dpr.Peer) {
 func (t *Notifier) SetServices(services []ServiceConfig) {
 	counts := make(map[string]reports.Counts)
 	queues := make(map[string]queue)
+	var withoutQueue []string
 	for _, s := range services {
 		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
 		if s.Proto == dpr.TCP || s.Load != nil {
 			q := queue{conns: c.Conns, load: s.Load, length: t.sampler.lengthOf(s.Name)}
 			queues[s.Name] = q
 			c.Waiting = lb.GaugeOf(&q.length.Int32)
+		} else {
+			withoutQueue = append(withoutQueue, s.Name)
 		}
 		counts[s.Name] = c
 	}
+	t.sampler.setRateMeters(withoutQueue)
 	t.sampler.queues.Store(&queues)
 	t.Notices.SetServices(counts)
 }

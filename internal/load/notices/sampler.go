@@ -64,10 +64,11 @@ type sampler struct {
 	mu                 sync.Mutex
 	needsTimer, isFast bool
 	counts             map[string]int
-	cost               time.Duration // how long the last sample took
-	earliest           time.Duration // when the next sample may be taken
-	isSurveying        bool          // surveyDue is running
-	lastClientAt       time.Duration // when a queue last had a connection
+	rateMeters         map[string]*price.Meter // of the services without a queue, which need no samples
+	cost               time.Duration           // how long the last sample took
+	earliest           time.Duration           // when the next sample may be taken
+	isSurveying        bool                    // surveyDue is running
+	lastClientAt       time.Duration           // when a queue last had a connection
 }
 
 func newSampler(count func(map[string]int)) *sampler {
@@ -82,12 +83,26 @@ func (s *sampler) lengthOf(service string) *counter {
 	return cmp.Or((*s.queues.Load())[service].length, new(counter))
 }
 
-// readMeter reads the meter of a service, which has served so many connections. Without a queue the results are 0.
+// setRateMeters replaces the services that have no queue.
+func (s *sampler) setRateMeters(services []string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	meters := make(map[string]*price.Meter)
+	for _, name := range services {
+		meters[name] = cmp.Or(s.rateMeters[name], new(price.Meter))
+	}
+	s.rateMeters = meters
+}
+
+// readMeter reads the meter of a service, which has served so many connections. Without a queue its wait is 0.
 func (s *sampler) readMeter(service string, served uint64, isDryRun bool) (rate float64, meanWait time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c := s.lengthOf(service)
 	now := time.Since(s.epoch)
+	if meter := s.rateMeters[service]; meter != nil {
+		return meter.Read(served, now)
+	}
+	c := s.lengthOf(service)
 	before := c.meter.Total()
 	rate, meanWait = c.meter.Read(served, now)
 	if c.meter.Total().Conns > before.Conns {

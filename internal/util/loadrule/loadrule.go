@@ -26,3 +26,13 @@ func RoomBeforeRelief(host, peer Load) int64 {
 	minConns := (8*peer.Conns*host.Weight + 9*peer.Weight - 1) / (9 * peer.Weight) // rounded up
 	return max(minWaiting-host.Waiting, minConns-host.Conns, 0)
 }
+
+// IsBehind reports whether a host lacks many of the idle connections that another has: the other's idle ones alone
+// exceed 9/8 of all the host's connections by more than 16. Both count relative to weight.
+func IsBehind(host, other Load) bool {
+	const margin = 16
+	return other.Idle()*host.Weight > (host.Conns+host.Conns/8+margin)*other.Weight
+}
+
+// Idle returns the connections that do not wait.
+func (l Load) Idle() int64 { return l.Conns - l.Waiting }

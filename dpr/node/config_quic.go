@@ -1,0 +1,49 @@
+package node
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+)
+
+// A browser goes from TCP to QUIC on the same port, and back, and expects to find its session.
+
+// findTCPTwin returns the name of the persistent TCP service that has a port and an address of a QUIC service, or "".
+func (s *Service) findTCPTwin(services []Service) string {
+	if !s.QUIC {
+		return ""
+	}
+	asTCP := *s
+	asTCP.Proto = dpr.TCP
+	for i := range services {
+		if other := &services[i]; other.Persistence > 0 && findOverlap(&asTCP, other) != 0 {
+			return other.Name
+		}
+	}
+	return ""
+}
+
+// listUnlistedQUIC returns a warning for each port of a persistent TCP service on which a UDP socket listens that no service
+// lists. Of a range, only the first port is looked at.
+func (c *Config) listUnlistedQUIC(host network.Stack) (warnings []string) {
+	for _, s := range c.Services {
+		if s.Proto != dpr.TCP || s.Persistence == 0 {
+			continue
+		}
+		for _, ports := range s.Ports() {
+			isListed := func(other Service) bool { return other.Proto == dpr.UDP && other.hasPort(ports.First) }
+			hasSocket := func(a netip.Addr) bool {
+				listens, err := host.HasListener(dpr.UDP, a, ports.First)
+				return listens && err == nil
+			}
+			if !slices.ContainsFunc(c.Services, isListed) && slices.ContainsFunc(s.Addrs, hasSocket) {
+				warnings = append(warnings, fmt.Sprintf("service %s is persistent, and a UDP socket listens on its port %d, so clients that "+
+					"change to HTTP/3 lose their host: add a service with protocol: quic and port: %[2]d", s.Name, ports.First))
+			}
+		}
+	}
+	return warnings
+}

@@ -1,0 +1,198 @@
+// Package httpload balances the requests of a net/http server, even if its clients keep their connections, as those of
+// HTTP/2 do. A router cannot move a lasting connection, but the server can ask its client to dial again.
+//
+//	web := node.Service{Name: "web", Port: 443}
+//	server := &http.Server{Handler: httpload.Wrap(&web, mux)}
+//	n, err := node.Start(node.Config{Services: []node.Service{web}, Keys: keys})
+//
+// New connections then go to the near host with the fewest requests in flight. A host that drains, or stays clearly
+// busier than its near peers, sheds connections: it answers with "Connection: close", which for HTTP/2 is a GOAWAY (RFC
+// 9113, section 6.8). Requests in flight go on, and the client dials again for its next one. A persistent service sheds
+// only in a drain, since its clients would come back. Connections that send no request, and those of HTTP/3, are not shed.
+//
+// Use the package on all hosts of a service. It is experimental: it may change in any release.
+//
+// # Long polls and streams
+//
+// Each request counts as work until its handler returns, except an upgrade, as to a WebSocket. So route long polls and
+// event streams around the wrapper:
+//
+//	outer := http.NewServeMux()
+//	outer.Handle("/events", events)
+//	outer.Handle("/", httpload.Wrap(&web, mux))
+package httpload
+
+import (
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/util/loadrule"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// Wrap returns a handler that calls next, and replaces the service's Policy and Load. Call it once for a service, before
+// you put the service into a node.Config. If next is nil, it is [http.DefaultServeMux].
+//
+// next gets the server's own ResponseWriter, so [http.Flusher] and [http.Hijacker] work. While no router balances the
+// service by this Policy, the handler does nothing else.
+func Wrap(service *node.Service, next http.Handler) http.Handler {
+	if next == nil {
+		next = http.DefaultServeMux
+	}
+	b := &fewestRequests{next: next}
+	service.Policy = b
+	service.Load = func() int { return int(b.inFlight.Load()) }
+	return b
+}
+
+const (
+	// busyMemory is about how long a host must have been busier before it sheds. Without that, clients would reconnect
+	// at each burst.
+	busyMemory = 2 * time.Second
+	// shedPause is the least time between two connections that a busy host sheds.
+	shedPause = 250 * time.Millisecond
+	// maxPickerAge is the age from which on a picker shows that no router uses the policy.
+	maxPickerAge = 2 * time.Second
+)
+
+// fewestRequests is both the handler and the policy. They belong together: if connections chose the host, one that sheds
+// would look empty, and get the new clients.
+type fewestRequests struct {
+	next     http.Handler
+	inFlight atomic.Int64
+	latest   atomic.Pointer[picker]
+
+	mu         sync.Mutex
+	meanExcess float64 // the requests beyond what the peers' load makes normal
+	sampledAt  time.Time
+	shedAt     time.Time
+}
+
+func (b *fewestRequests) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	isUpgrade := r.Header.Get("Upgrade") != "" || r.Method == http.MethodConnect
+	if !isUpgrade {
+		if r.ProtoMajor < 3 && b.shouldShed(time.Now()) {
+			w.Header().Set("Connection", "close")
+		}
+		b.inFlight.Add(1)
+		defer b.inFlight.Add(-1)
+	}
+	b.next.ServeHTTP(w, r)
+}
+
+func (b *fewestRequests) shouldShed(now time.Time) bool {
+	p := b.latest.Load()
+	if p == nil || now.Sub(p.builtAt) > maxPickerAge || p.self < 0 || len(p.nearPeers) == 0 {
+		return false
+	}
+	if p.Hosts[p.self].Flags&lb.Draining != 0 {
+		return true
+	}
+	if p.Persistent || !b.mu.TryLock() { // Requests must not queue up here, and a sample of them is enough.
+		return false
+	}
+	defer b.mu.Unlock()
+	normal, isKnown := p.normalRequests()
+	if !isKnown {
+		return false
+	}
+	excess := float64(b.inFlight.Load() - loadrule.QueueLimit(normal))
+	step := min(float64(now.Sub(b.sampledAt))/float64(busyMemory), 1)
+	b.meanExcess += step * (excess - b.meanExcess)
+	b.sampledAt = now
+
+	staysBusier := excess > 0 && b.meanExcess > 0
+	if !staysBusier || now.Sub(b.shedAt) < shedPause {
+		return false
+	}
+	b.shedAt = now
+	return true
+}
+
+// Build implements lb.Policy.
+func (b *fewestRequests) Build(s *lb.Snapshot) lb.Picker {
+	p := &picker{Snapshot: s, self: s.Self(), builtAt: time.Now(), byConns: policies.LeastConnections{}.Build(s)}
+	for i := range s.Hosts {
+		if h := &s.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Price == 0 {
+			p.nearPeers = append(p.nearPeers, i)
+		}
+	}
+	b.latest.Store(p)
+	return p
+}
+
+type picker struct {
+	*lb.Snapshot
+	self      int   // the index of this host, or -1
+	nearPeers []int // those that may get connections
+	builtAt   time.Time
+	byConns   lb.Picker
+}
+
+// Pick leaves the choice to the default policy, unless a near host has fewer requests than the one that it chooses. So
+// idle connections are spread, and distant peers get the spillover.
+func (p *picker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	choice := p.byConns.Pick(f, now)
+	best := p.self
+	if choice.Action == lb.Redirect {
+		best = choice.Host
+	}
+	if !p.isComparable(best) {
+		return choice
+	}
+	if p.hasFewerRequests(p.self, best) {
+		best = p.self
+		choice = lb.Choice{}
+	}
+	first := int(f.Conn >> 40) // Chance breaks ties.
+	for k := range p.nearPeers {
+		if peer := p.nearPeers[(first+k)%len(p.nearPeers)]; p.hasFewerRequests(peer, best) {
+			best = peer
+			choice = lb.Choice{Action: lb.Redirect, Host: peer}
+		}
+	}
+	return choice
+}
+
+// isComparable reports whether a host is near and may serve, and its requests are known.
+func (p *picker) isComparable(host int) bool {
+	if host < 0 {
+		return false
+	}
+	h := &p.Hosts[host]
+	_, isFresh := h.FreshConns()
+	isKnown := isFresh || h.IsLocal()
+	return isKnown && h.Eligible() && h.Price == 0
+}
+
+// hasFewerRequests reports whether a host would have fewer requests for its weight than another, even with one more.
+func (p *picker) hasFewerRequests(host, other int) bool {
+	if !p.isComparable(host) {
+		return false
+	}
+	h := &p.Hosts[host]
+	o := &p.Hosts[other]
+	return (int64(h.Waiting.Load())+1)*int64(o.Weight) < int64(o.Waiting.Load())*int64(h.Weight)
+}
+
+// normalRequests returns how many requests this host would have if it were as busy as its near peers.
+func (p *picker) normalRequests() (n int64, isKnown bool) {
+	if p.Watch != nil {
+		p.Watch() // Without new connections, nobody else asks the peers for their counts.
+	}
+	var requests, weight int64
+	for _, peer := range p.nearPeers {
+		if p.isComparable(peer) {
+			requests += int64(p.Hosts[peer].Waiting.Load())
+			weight += int64(p.Hosts[peer].Weight)
+		}
+	}
+	if weight == 0 {
+		return 0, false
+	}
+	return requests * int64(p.Hosts[p.self].Weight) / weight, true
+}
