@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net/netip"
+	"runtime/debug"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -36,14 +37,19 @@ func (c *balancer) pick(flow lb.Flow, now time.Duration) (peer PeerID, refused b
 	if chosen.Action == lb.Redirect {
 		return c.peers[chosen.Host], false
 	}
+	if chosen.Action == lb.Serve && chosen.Host != 0 && chosen.Host != c.self {
+		c.fault.CompareAndSwap(nil, &faultNoAction)
+	}
 	return ThisHost, chosen.Action == lb.Refuse
 }
+
+var faultNoAction = "its Choice has a Host but no Action: set Action to lb.Redirect"
 
 // recoverPanic must be deferred wherever the policy's code runs. Users write policies, and their
 // mistakes must not stop the server.
 func (c *balancer) recoverPanic() {
-	if p := recover(); p != nil {
-		what := fmt.Sprint(p)
+	if p := recover(); p != nil && c.fault.Load() == nil {
+		what := fmt.Sprintf("%v\n\n%s", p, debug.Stack())
 		c.fault.CompareAndSwap(nil, &what)
 	}
 }
@@ -99,8 +105,10 @@ func (e *Engine) hashFlow(proto Proto, src, dst *header.Addr, srcPort, dstPort u
 	binary.BigEndian.PutUint16(buf[34:], srcPort)
 	buf[36] = byte(proto)
 	return lb.Flow{
-		Conn:   e.keyedHash(buf[:]),
-		Client: e.keyedHash(src[:]),
+		Conn:       e.keyedHash(buf[:]),
+		Client:     e.keyedHash(src[:]),
+		ClientAddr: netip.AddrPortFrom(netip.AddrFrom16(*src).Unmap(), srcPort),
+		Frontend:   netip.AddrPortFrom(netip.AddrFrom16(*dst).Unmap(), dstPort),
 	}
 }
 

@@ -100,7 +100,7 @@ func (f *feeder) run(n int, flow func(i int) uint32) {
 		pkts := f.pkts[:min(len(f.pkts), n-i)]
 		for k := range pkts {
 			p := &pkts[k]
-			p.Off, p.Peer, p.Len = dpr.Headroom, 0, len(f.template)
+			p.Off, p.From, p.Len = dpr.Headroom, 0, len(f.template)
 			copy(p.Buf[p.Off:], headers)
 			n := flow(i + k)
 			if h.TCPFlags == header.SYN { // the engine verifies its checksums

@@ -132,7 +132,7 @@ func (r *captureRun) process(b *fixture, data []byte) dpr.Packet {
 	pkts := []dpr.Packet{packet(data)}
 	pkts[0].GSO = r.gso
 	if r.peer {
-		pkts[0].Peer = b.PeerID("h2")
+		pkts[0].From = b.PeerID("h2")
 	}
 	b.Process(pkts, b.now)
 	return pkts[0]

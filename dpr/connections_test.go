@@ -234,7 +234,7 @@ func endsIn(p dpr.Packet) dpr.FlowKey {
 func (c *connection) arriving(b []byte) dpr.Packet {
 	p := packet(b)
 	if c.route.via != "" {
-		p.Peer, p.Mode = c.PeerID(c.route.via), dpr.TunnelAndBack
+		p.From, p.FromMode = c.PeerID(c.route.via), dpr.TunnelAndBack
 	}
 	return p
 }

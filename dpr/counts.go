@@ -17,7 +17,7 @@ import (
 //
 // For a peer, it counts the flows that this engine has redirected there. The empty host is this one: it counts the flows
 // that are served here, whichever host is their entry host, but a brief UDP flow only for a second. The method fits
-// loadinfo.Config.Live.
+// loadinfo.Config.Live. A program that makes its own snapshots need not call it; see [Engine.Update].
 func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -10,6 +10,7 @@ import (
 
 // A deferredPacket leaves the engine later than the call of Process that it came in with.
 type deferredPacket struct {
+	from PeerID
 	data []byte
 	peer PeerID
 	mode ForwardingMode
@@ -55,11 +56,9 @@ func (q *readyQueue) pop(p *Packet, r *route) bool {
 		return false
 	}
 	d := &q.list[q.head]
-	*p = Packet{Buf: p.Buf, Off: Headroom, Peer: d.peer, Mode: d.mode, Verdict: d.verdict}
+	*p = Packet{Buf: p.Buf, From: d.from, Peer: d.peer, Mode: d.mode, Verdict: d.verdict}
 	*r = d.route
-	if Headroom+len(d.data) <= len(p.Buf) {
-		p.Len = copy(p.Buf[Headroom:], d.data)
-	}
+	p.fill(d.data)
 	q.head++
 	if q.length.Add(-1) == 0 {
 		q.head = 0
@@ -92,8 +91,7 @@ type heldFragments struct {
 
 type heldFragment struct {
 	data    []byte // empty in a free slot
-	peer    PeerID
-	mode    ForwardingMode
+	from    PeerID
 	key     flowtable.Key
 	expires time.Duration
 }
@@ -118,8 +116,7 @@ func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
 	}
 	*f = heldFragment{
 		data:    append(f.data, p.Bytes()...),
-		peer:    p.Peer,
-		mode:    p.Mode,
+		from:    p.From,
 		key:     *key,
 		expires: c.now + holdTime,
 	}
@@ -161,12 +158,12 @@ func (c *callState) expireFragments() {
 // freeFragment makes a held fragment ready to go along a route. Without a route it goes back to the kernel, or is
 // dropped if a peer has sent it.
 func (c *callState) freeFragment(f *heldFragment, r *route) {
-	d := deferredPacket{peer: f.peer, mode: f.mode, verdict: untouched}
+	d := deferredPacket{from: f.from, verdict: untouched}
 	if r != nil {
 		d.verdict = ToEngine
 		d.route = *r
 	}
-	isUnwanted := r == nil && f.peer != FromDevice
+	isUnwanted := r == nil && f.from != FromDevice
 	if isUnwanted || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
 		c.count[firstReason+int(dropFragmentLost)]++
 	}

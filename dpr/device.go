@@ -16,7 +16,7 @@ import (
 type Device interface {
 	// Read fills pkts from the front and returns how many it filled: at least one, unless
 	// it returns an error. It blocks until there is a packet. For each packet it sets Off,
-	// Len, GSO and, on an uplink, Peer. It reads into pkts[i].Buf, and leaves Headroom
+	// Len, GSO and, on an uplink, From. It reads into pkts[i].Buf, and leaves Headroom
 	// bytes before the packet. A device with memory of its own may instead set Buf to a
 	// slice of that, valid until the next Read. It must not use the caller's buffers after
 	// it has returned, since a Router unmaps them when it ends.

@@ -131,7 +131,7 @@ func (b *fixture) fromNetwork(data []byte) dpr.Packet {
 func (b *fixture) fromPeer(peer string, data []byte) dpr.Packet {
 	b.t.Helper()
 	pkts := []dpr.Packet{packet(data)}
-	pkts[0].Peer = b.PeerID(peer)
+	pkts[0].From = b.PeerID(peer)
 	b.Process(pkts, b.now)
 	return pkts[0]
 }
@@ -574,7 +574,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 				if bytes[i] == nil {
 					bytes[i] = data(i)
 				}
-				pkts[i].Off, pkts[i].Peer = dpr.Headroom, 0
+				pkts[i].Off, pkts[i].From = dpr.Headroom, 0
 				pkts[i].Len = copy(pkts[i].Buf[dpr.Headroom:], bytes[i])
 			}
 			b.Process(pkts, b.now)
@@ -587,7 +587,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 	require.Zero(t, testing.AllocsPerRun(100, func() { // a new flow for every packet
 		for i := range pkts {
 			p := &pkts[i]
-			p.Off, p.Peer, p.Len = dpr.Headroom, 0, 40
+			p.Off, p.From, p.Len = dpr.Headroom, 0, 40
 			seq++
 			p.Buf[p.Off+12], p.Buf[p.Off+13], p.Buf[p.Off+14] = byte(10), byte(seq>>8), byte(seq)
 			p.Buf[p.Off+3], p.Buf[p.Off+33] = 40, byte(syn)

@@ -40,10 +40,10 @@ func ExampleEngine() {
 	judge(1002, 25, layers.TCP{SYN: true}) // not a service, so the kernel handles it
 
 	// An idle peer joins.
-	live := engine.Live("idle", "www")
+	there := netip.MustParseAddr("192.0.2.2")
 	snapshot := &lb.Snapshot{Hosts: []lb.Host{
-		{ID: "idle", Weight: 100, Live: live, LiveAtReport: live.Load()},
-		{ID: "self", Weight: 100, Conns: 30, Flags: lb.Local},
+		{ID: "idle", Weight: 100, Frontends: []netip.Addr{there}},
+		{ID: "self", Weight: 100, Frontends: []netip.Addr{here}, Conns: 30, Flags: lb.Local},
 	}}
 	if err := engine.Update("www", snapshot, time.Now()); err != nil {
 		panic(err)
@@ -245,9 +245,6 @@ func newHostEngine(self string) *dpr.Engine {
 		h.Frontends = []netip.Addr{h.Addr}
 		if h.ID == self {
 			h.Flags = lb.Local
-			h.Live = engine.Live("", "www")
-		} else {
-			h.Live = engine.Live(h.ID, "www")
 		}
 	}
 	if err := engine.Update("www", &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {

@@ -79,7 +79,7 @@ func putClientSegment(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, s
 		template = tcp(flags, 0, n)
 		blindPackets[flags] = template
 	}
-	p.Off, p.Peer, p.GSO = dpr.Headroom, 0, dpr.GSO{}
+	p.Off, p.From, p.GSO = dpr.Headroom, 0, dpr.GSO{}
 	p.Len = copy(p.Buf[p.Off:], template)
 	copy(p.Bytes()[12:], from.Addr().AsSlice())
 	binary.BigEndian.PutUint16(p.Bytes()[20:], from.Port())

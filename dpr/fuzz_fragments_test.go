@@ -150,7 +150,7 @@ func (r *fragmentRun) send(in []byte) dpr.Packet {
 // free expects p to be one of the waiting fragments.
 func (r *fragmentRun) free(p *dpr.Packet) {
 	for i := range r.waiting {
-		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.Peer == r.PeerID("h3") && p.Verdict != dpr.ToPeer) {
+		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.From == r.PeerID("h3")) {
 			if r.releases {
 				r.requireDestination(&w, p)
 			} else {

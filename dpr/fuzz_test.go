@@ -44,7 +44,7 @@ func FuzzProcess(f *testing.F) {
 		}
 		p.GSO.Size = gso
 		if uplink {
-			p.Peer = b.PeerID("h2")
+			p.From = b.PeerID("h2")
 		}
 		pkts := []dpr.Packet{p}
 		b.Process(pkts, b.now)
@@ -103,7 +103,7 @@ func FuzzTranslation(f *testing.F) {
 		}
 		p := packet(data)
 		if uplink {
-			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelAndBack
+			p.From, p.FromMode = x.PeerID("h3"), dpr.TunnelAndBack
 		}
 		x.choose("h2")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {

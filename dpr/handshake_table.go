@@ -174,8 +174,8 @@ func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
 
 // copySYN makes a packet of the saved SYN, in the buffer that the packet has.
 func (s *handshake) copySYN(p *Packet) {
-	*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
-	p.Len = copy(p.Buf[p.Off:], s.syn[:s.length])
+	*p = Packet{Buf: p.Buf, GSO: s.gso}
+	p.fill(s.syn[:s.length])
 }
 
 // stripSYNData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
@@ -205,7 +205,7 @@ type refusal struct {
 func (r *refusal) hosts() excludedHosts { return r.peers[:r.count] }
 
 func (r refusal) with(peer PeerID) refusal {
-	if r.count < len(r.peers) {
+	if r.count < len(r.peers) && !slices.Contains(r.hosts(), peer) {
 		r.peers[r.count] = peer
 		r.count++
 	}

@@ -22,11 +22,23 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	if r.balancer.twin != nil {
 		return false // The browser goes back to TCP, and keeps its session.
 	}
-	refused := r.engine.refusals.find(*j.hash, r.now).with(b.Peer)
+	hash := r.refusalHash(&j)
+	refused := r.engine.refusals.find(hash, r.now).with(b.Peer)
 	if _, found := r.placer.placeAgain(&j, refused.hosts(), preferThisHost); !found {
 		return false
 	}
-	r.engine.refusals.store(*j.hash, refused, r.now)
+	r.engine.refusals.store(hash, refused, r.now)
 	r.binder.unbindFlow(&j, b)
 	return true
+}
+
+// refusalHash returns the hash under which a UDP flow's refusals are kept. The flows of a bound client share theirs, or a
+// client that repeats its datagram from another port would keep going to the host that refuses it.
+func (c *callState) refusalHash(j *job) uint64 {
+	if !c.balancer.isPersistent() {
+		return *j.hash
+	}
+	key := *j.key
+	key.ClientPort = 0
+	return c.engine.table.Hash(&key)
 }

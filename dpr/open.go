@@ -113,7 +113,7 @@ func (o *opener) openUDP(p *Packet, j *job) {
 
 // placeDatagram decides about a UDP flow that is new, or that a peer has just refused.
 func (o *opener) placeDatagram(p *Packet, j *job) placement {
-	if refused := o.engine.refusals.find(*j.hash, o.now); refused.count > 0 {
+	if refused := o.engine.refusals.find(o.refusalHash(j), o.now); refused.count > 0 {
 		if peer, found := o.placer.placeAgain(j, refused.hosts(), preferThisHost); found {
 			o.placer.proposeHost(j, peer)
 			return placement{peer: peer}

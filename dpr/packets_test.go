@@ -400,9 +400,10 @@ func TestFlowHashVector(t *testing.T) {
 	}
 	b := newFixture(t, cfg)
 	require.NoError(t, b.SetSnapshot("web", recorder(got), &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1}}}, nil, b.now))
-	b.fromNetwork(tcpFrom(netip.MustParseAddrPort("192.0.2.10:31337"), syn, 1, 0))
+	from := netip.MustParseAddrPort("192.0.2.10:31337")
+	b.fromNetwork(tcpFrom(from, syn, 1, 0))
 	f := <-got
-	require.Equal(t, lb.Flow{Conn: flowVectorConn, Client: flowVectorClient, Object: 80}, f)
+	require.Equal(t, lb.Flow{Conn: flowVectorConn, Client: flowVectorClient, Object: 80, ClientAddr: from, Frontend: vip}, f)
 	f = b.Hash(dpr.TCP, dpr.FlowKey{Client: netip.MustParseAddrPort("[2001:db8::9]:31337"), Frontend: netip.MustParseAddrPort("[2001:db8:1:2:3:4:5:6]:80")})
 	require.Equal(t, uint64(0x0003_0004_0005_0006), f.Object)
 

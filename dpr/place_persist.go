@@ -30,12 +30,14 @@ func (pl placer) placePersistent(j *job) placement {
 		}
 		at = pl.placeNewClient(j, &slot)
 	} else {
-		slot.touch(pl.millis)
-		if at, holds := pl.followTemplate(j, pl.balancer.findHash(slot.host())); holds {
-			return at
+		bound, holds := pl.followTemplate(j, pl.balancer.findHash(slot.host()))
+		if !holds && pl.isHeldByTCP(slot.host()) {
+			// A browser stays with TCP, and keeps its session. For a client without TCP, the template expires.
+			return placement{outcome: delayed}
 		}
-		if pl.isHeldByTCP(slot.host()) {
-			return placement{outcome: delayed} // The browser stays with TCP, and keeps its session.
+		slot.touch(pl.millis)
+		if holds {
+			return bound
 		}
 		at = pl.placeMovingClient(j, &slot)
 	}

@@ -331,7 +331,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 		for i := range pkts {
 			data[15], data[21] = n, byte(i)
 			repairChecksums(data)
-			pkts[i].Off, pkts[i].Peer, pkts[i].Len = dpr.Headroom, 0, copy(pkts[i].Buf[dpr.Headroom:], data)
+			pkts[i].Off, pkts[i].From, pkts[i].Len = dpr.Headroom, 0, copy(pkts[i].Buf[dpr.Headroom:], data)
 		}
 		b.Process(pkts, b.now)
 	}))

@@ -71,14 +71,13 @@ func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {
 func TestTakeDeferredRespectsBufferSizes(t *testing.T) {
 	b := newFixture(t, small)
 	first, second := twoFragments(client, dns, 1)
-	b.send(second, second, first)
-	for length, want := range map[int]dpr.Verdict{len(second): dpr.ToPeer, len(second) - 1: dpr.Drop} {
-		pkts := dpr.NewPackets(1, length)
+	b.send(second, second, second, first)
+	for _, pkts := range [][]dpr.Packet{dpr.NewPackets(1, len(second)), dpr.NewPackets(1, len(second)-1), {{}}} {
 		pkts[0].Verdict = dpr.ToStack // of the buffer's last packet
 		require.Equal(t, 1, b.TakeDeferred(pkts, b.now))
-		require.Equal(t, want, pkts[0].Verdict)
+		require.Equal(t, dpr.ToPeer, pkts[0].Verdict)
+		require.Len(t, pkts[0].Bytes(), len(second))
 	}
-	require.EqualValues(t, 1, b.Stats().Drops["fragment-lost"])
 }
 
 func TestEachFragmentKeepsItsDatagramKnown(t *testing.T) {

@@ -30,7 +30,7 @@ type Router struct {
 	// all replies of this host's servers leave by it.
 	Network Writer
 	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Its Read
-	// should set Packet.Peer and Packet.Mode, or no reply returns through it. It may be nil if Network reaches the peers.
+	// should set Packet.From and Packet.FromMode, or no reply returns through it. It may be nil if Network reaches the peers.
 	Tunnel Device
 	// Heartbeat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
@@ -50,7 +50,7 @@ const tickPeriod = cadence.Period
 // it closes Stack and Tunnel, and returns when its last goroutine has ended. A panic in one of them is returned as an
 // error, with its stack. The engine may then be locked for good: do not use or close it, but make another.
 //
-// If a device is missing, Run returns an error at once, and closes nothing.
+// If a device is missing, or the engine has a running Router already, Run returns an error at once, and closes nothing.
 func (r *Router) Run(ctx context.Context) error {
 	if err := r.validate(); err != nil {
 		return err
@@ -67,7 +67,9 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	working, cancel := panics.WithCancel(ctx)
 	defer cancel(nil)
-	if err := r.Engine.attach(routerDevices{r, out}); err != nil {
+	if err := r.Engine.attach(routerDevices{r, out}); err == errHasRouter {
+		return err
+	} else if err != nil {
 		cancel(err)
 	}
 	var wg panics.Group
@@ -278,8 +280,8 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	for {
 		for i := range pkts {
 			// Only an uplink sets these.
-			pkts[i].Peer = FromDevice
-			pkts[i].Mode = NoPath
+			pkts[i].From = FromDevice
+			pkts[i].FromMode = NoPath
 		}
 		n, err := d.Read(pkts)
 		if err != nil {

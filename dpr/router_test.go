@@ -45,7 +45,7 @@ func (p *pipe) Read(pkts []dpr.Packet) (int, error) {
 		return 0, err
 	case got := <-p.in:
 		to := &pkts[0]
-		to.Off, to.Peer, to.GSO = dpr.Headroom, got.Peer, got.GSO
+		to.Off, to.From, to.GSO = dpr.Headroom, got.From, got.GSO
 		to.Len = copy(to.Buf[to.Off:], got.Bytes())
 		return 1, nil
 	}
@@ -102,7 +102,7 @@ func testRouterMovesPacketsByVerdict(t *testing.T) {
 	device.in <- packet(dprtest.ICMP(client.Addr(), vip.Addr(), 8, 0, 1, dprtest.Options{}))
 	require.Equal(t, dpr.ToStack, receive(t, device).Verdict)
 	in := packet(tcp(ack, 2, 10))
-	in.Peer = b.PeerID("h3")
+	in.From = b.PeerID("h3")
 	uplink.in <- in
 	require.Equal(t, dpr.ToStack, receive(t, device).Verdict)
 	b.choose("")
@@ -221,7 +221,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		b.connect()
 		for _, data := range [][]byte{tcpFrom(client6, syn, 0, 0), dprtest.TCP(vip, client, dprtest.Options{Flags: ack})} {
 			p := packet(data)
-			p.Peer = b.PeerID("h2")
+			p.From = b.PeerID("h2")
 			uplink.in <- p
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

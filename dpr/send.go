@@ -40,7 +40,7 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 // deliverLocal gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
 func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 	p.Verdict = ToStack
-	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.Peer == FromDevice {
+	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.From == FromDevice {
 		p.Verdict = untouched
 	}
 }
@@ -73,7 +73,7 @@ func (s sender) transmit(p *Packet, h *header.Packet) {
 // passOrDrop gives a packet that is for no service back to the kernel. If a peer sent it, it
 // is dropped.
 func (s sender) passOrDrop(p *Packet) {
-	if p.Peer != FromDevice {
+	if p.From != FromDevice {
 		s.drop(p, dropNotService)
 		return
 	}

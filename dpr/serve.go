@@ -21,7 +21,7 @@ func (bd *binder) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
 		return
 	}
 	if from := bd.view.peer(bd.view.entryHost[j.key.Addr]); from != nil {
-		from.activity.recordMode(p.Mode)
+		from.activity.recordMode(p.FromMode)
 	}
 	if entry != nil && hostOf(entry) == ThisHost && !bd.tracker.isNewConnection(entry, j.hdr) {
 		bd.updateReturnPath(p, j, entry)
@@ -38,7 +38,7 @@ func (bd *binder) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
 // updateReturnPath makes a flow's replies go back through the tunnel if its entry host asks for that. They stay there
 // when it no longer asks: only a handshake can show that direct replies get through.
 func (bd *binder) updateReturnPath(p *Packet, j *job, entry *flowtable.Entry) {
-	isAsked := p.Mode >= TunnelAndBack
+	isAsked := p.FromMode >= TunnelAndBack
 	if isAsked == hasFlags(entry, flagRelayed) {
 		return
 	}
@@ -121,7 +121,7 @@ func (bd *binder) describeLocalFlow(p *Packet, j *job, own [2]uint64, former *fl
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= flagTranslated
 	}
-	if p.Mode >= TunnelAndBack {
+	if p.FromMode >= TunnelAndBack {
 		f.start.Flags |= flagRelayed
 	}
 	return f, socketIsOwn
@@ -156,7 +156,7 @@ func mayHold(h *header.Packet) bool { return !isSYN(h) && h.TCPFlags&header.RST 
 
 // isRedirected reports whether a peer has redirected a packet here. addr is the index of its frontend.
 func (v *view) isRedirected(p *Packet, addr uint16) bool {
-	return p.Peer != FromDevice || v.foreign[addr]
+	return p.From != FromDevice || v.foreign[addr]
 }
 
 // counterpart returns the address at which this host serves a new flow. addr is the index of its frontend. counterpart

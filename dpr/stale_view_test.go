@@ -43,7 +43,7 @@ func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	b.connect()
 	reset := packet(dprtest.TCP(vip, client, dprtest.Options{Flags: rst}))
-	reset.Peer = b.PeerID("h2")
+	reset.From = b.PeerID("h2")
 	late([]dpr.Packet{reset})
 	b.advance(time.Minute)
 	require.Zero(t, b.OpenFlows("h2", "web"))

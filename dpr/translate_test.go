@@ -241,7 +241,7 @@ func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 		p := &pkts[0]
 		putSegment(p, from, to, flags, seq, ackNumber)
 		if c != nil && c.route.via != "" {
-			p.Peer, p.Mode = x.PeerID(c.route.via), dpr.TunnelAndBack
+			p.From, p.FromMode = x.PeerID(c.route.via), dpr.TunnelAndBack
 		}
 		x.Process(pkts, x.now)
 		return p

@@ -4,16 +4,19 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"net/netip"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/util/once"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -28,16 +31,15 @@ type roster struct {
 	devices   peerDevices // nil unless a Router runs
 	// modes says by name how the devices reach each peer, and is NoPath for one that they do not reach. It lacks the
 	// peers that they have not been asked about.
-	modes map[string]ForwardingMode
-	// unreported has the warnings that Update is yet to return.
-	unreported error
+	modes     map[string]ForwardingMode
+	deviceErr error       // why the devices lack the peers, if they do
+	logged    once.Filter // the problems that were logged lately
 }
 
 // An offer is the last snapshot of a service.
 type offer struct {
 	snapshot lb.Snapshot
 	taken    time.Time
-	obstacle string // why no flow can be redirected with the snapshot; see findObstacle
 }
 
 // peerDevices are the devices of a Router, as far as peers concern them.
@@ -48,31 +50,26 @@ type peerDevices interface {
 }
 
 // Update tells the engine which hosts offer a service, and how loaded they are now. The service's Policy chooses
-// among them. The method Watch of loadinfo.Cluster yields such snapshots. The engine keeps hosts.Hosts, which
-// must not be changed afterwards.
+// among them. The method Watch of loadinfo.Cluster yields such snapshots. The engine keeps the lists in hosts.Hosts,
+// which must not be changed afterwards.
 //
-// Give each host an ID, a Weight, its Addr and Frontends, and the result of [Engine.Live].
-// This host is the one with the flag lb.Local.
-// All others are peers, and flows that were dialled at their Frontends are served here.
+// Give each host an ID of its own, a Weight, its Addr and Frontends, and its Conns if you know them. This host is the one
+// with the flag lb.Local. All others are peers, and flows that were dialled at their Frontends are served here. The
+// engine counts the flows that it gives to each host, and supplies Live where that is left out.
 //
 // A flow is redirected only if the dialled address is among this host's Frontends, and the peer has a counterpart of
-// it: the address of the same family at the same position in the peer's Frontends. A peer without Frontends is taken to
-// serve every address.
+// it: the address of the same family at the same position in the peer's Frontends.
 // If the peer's Frontends have the dialled address itself, it needs no counterpart, but must be reached by a tunnel.
 //
 // A host that is in no service's snapshot any more is gone, and the
 // clients of its flows are reset. To merely keep new flows away from a host, give it a flag such as lb.Unhealthy.
 //
-// If the peers have changed, Update waits until the devices of a running [Router] know them.
+// If the peers have changed, Update waits until the devices of a running [Router] know them. A peer that these cannot
+// reach, such as one behind a gateway if there is no Tunnel, gets no new flows, and policies see it as lb.Unhealthy.
 //
-// If the error is a [*Warning], the snapshot has been applied: log it, and go on. This or the next call warns
-//   - if the policy panics or names no host of the snapshot. Such a flow is served here.
-//   - once, of a peer that the Router cannot reach, such as one behind a gateway if there is no Tunnel. That peer gets no
-//     new flows, and policies see it with the flag lb.Unhealthy.
-//   - once, if there are peers without a flag but none can get a flow, as when their Weight was left out.
-//
-// After any other error the policy keeps its last snapshot. If a device has failed, the engine already has the new
-// peers, and the next call tells the device again.
+// After an error nothing has changed. Update refuses a service's first peers if none of them could get a flow, or if
+// a device fails, and says what is missing. Later it must not hold on to hosts that may be gone. So it then applies the
+// snapshot, and writes such a problem to Config.Logger, as it does the faults of the policy.
 func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error {
 	r := &e.roster
 	r.mu.Lock()
@@ -85,46 +82,100 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if err := validateSnapshot(service, services[i].Policy, hosts); err != nil {
 		return err
 	}
-	offers := map[string]offer{service: {snapshot: *hosts, taken: now}}
-	oldObstacle := r.offers[service].obstacle
-	if err := e.applyOffers(services, offers); err != nil {
+	if err := validateHosts(hosts.Hosts); err != nil {
+		return fmt.Errorf("dpr: service %q: %w", service, err)
+	}
+
+	own := frontendsByService(services)
+	before := r.offersOf(own)
+	offers := maps.Clone(before)
+	offers[service] = offer{snapshot: e.withGauges(service, *hosts), taken: now}
+	modesBefore := r.modes
+	if err := e.applyOffers(offers, own); err != nil {
 		return err
 	}
-	applied := offers[service]
-	applied.obstacle = e.findObstacle(r.flagUnreached(*hosts), frontendsByService(services)[service])
-	r.offers[service] = applied
-	if applied.obstacle != "" && applied.obstacle != oldObstacle {
-		r.unreported = errors.Join(r.unreported, fmt.Errorf("dpr: service %q can redirect nothing, since %s", service, applied.obstacle))
+	problem := r.deviceErr
+	if obstacle := e.findObstacle(hosts, own[service]); obstacle != "" && problem == nil {
+		problem = fmt.Errorf("dpr: service %q can redirect nothing, since %s", service, obstacle)
 	}
-	if r.unreported == nil {
+	areFirstPeers := slices.ContainsFunc(hosts.Hosts, isPeer) && !slices.ContainsFunc(before[service].snapshot.Hosts, isPeer)
+	if problem != nil && areFirstPeers {
+		return errors.Join(problem, e.applyOffers(before, own)) // That removes only peers which have no flows yet.
+	}
+	e.logProblem(cmp.Or(problem, checkWeights(service, hosts.Hosts)), now)
+
+	if maps.Equal(modesBefore, r.modes) { // New modes concern the policies of all services.
+		offers = map[string]offer{service: offers[service]}
+	}
+	e.tellPolicies(services, offers)
+	return nil
+}
+
+func isPeer(h lb.Host) bool { return !h.IsLocal() }
+
+func isAvailablePeer(h lb.Host) bool { return h.Flags == 0 }
+
+// checkWeights returns an error if there are available peers, but none has a weight. That may be meant, so it is no obstacle.
+func checkWeights(service string, hosts []lb.Host) error {
+	isCandidate := func(h lb.Host) bool { return isAvailablePeer(h) && h.Weight > 0 }
+	if slices.ContainsFunc(hosts, isCandidate) || !slices.ContainsFunc(hosts, isAvailablePeer) {
 		return nil
 	}
-	warning := &Warning{Err: r.unreported}
-	r.unreported = nil
-	return warning
+	return fmt.Errorf("dpr: service %q redirects nothing, since all peers have the Weight 0", service)
 }
 
-// A Warning is the error of an [Engine.Update] that has taken effect nevertheless. Find it with errors.As.
-type Warning struct {
-	// Err says what is wrong, and what to do about it.
-	Err error
+func validateHosts(hosts []lb.Host) error {
+	isListed := make(map[string]bool, len(hosts))
+	for _, h := range hosts {
+		switch {
+		case isListed[h.ID]:
+			return fmt.Errorf("two hosts have the ID %q: give each its own", h.ID)
+		case isAvailablePeer(h) && len(h.Frontends) == 0:
+			return fmt.Errorf("peer %q has no Frontends: give the addresses at which clients dial it", h.ID)
+		}
+		isListed[h.ID] = true
+	}
+	return nil
 }
 
-// Error returns the text of Err.
-func (w *Warning) Error() string { return w.Err.Error() }
+// withGauges returns a snapshot in which each host has a gauge.
+func (e *Engine) withGauges(service string, s lb.Snapshot) lb.Snapshot {
+	s.Hosts = slices.Clone(s.Hosts)
+	for i := range s.Hosts {
+		h := &s.Hosts[i]
+		gauge := e.Live(h.ID, service)
+		needsGauge := h.Live == lb.Gauge{}
+		if h.IsLocal() {
+			needsGauge = needsGauge || h.Live == gauge // Under its ID, this host would count nothing.
+			gauge = e.Live("", service)
+		}
+		if needsGauge {
+			h.Live = gauge
+			h.LiveAtReport = int32(min(int64(gauge.Load()), int64(h.Conns))) // Conns cannot include more of these flows.
+		}
+	}
+	return s
+}
 
-// Unwrap returns Err.
-func (w *Warning) Unwrap() error { return w.Err }
+// logProblem logs an error, unless it is nil or only goes on. The caller holds the roster's lock.
+func (e *Engine) logProblem(err error, now time.Time) {
+	if err == nil {
+		return
+	}
+	if summary, _, _ := strings.Cut(err.Error(), "\n"); e.roster.logged.IsNew(summary, now) {
+		cmp.Or(e.cfg.Logger, slog.Default()).Warn(err.Error())
+	}
+}
 
 // findObstacle says why none of a snapshot's peers can get a flow that was dialled at the frontends, or returns "".
 // Only available peers count, and to have none is no mistake.
 func (e *Engine) findObstacle(s *lb.Snapshot, frontends []netip.Addr) string {
-	isLocalOrUnavailable := func(h lb.Host) bool { return h.Flags != 0 }
-	peers := slices.DeleteFunc(slices.Clone(s.Hosts), isLocalOrUnavailable)
+	peers := slices.DeleteFunc(slices.Clone(s.Hosts), func(h lb.Host) bool { return !isAvailablePeer(h) })
 	if len(peers) == 0 {
 		return ""
 	}
-	peers = slices.DeleteFunc(peers, func(h lb.Host) bool { return h.Weight == 0 })
+	hasWeight := func(h lb.Host) bool { return h.Weight > 0 }
+	isReached := func(h lb.Host) bool { return !e.roster.isUnreached(h.ID) }
 	unserved := e.listUnserved(s, frontends)
 	servesAny := func(h lb.Host) bool {
 		servedCount := len(frontends) - len(unserved[h.ID])
@@ -132,10 +183,12 @@ func (e *Engine) findObstacle(s *lb.Snapshot, frontends []netip.Addr) string {
 	}
 	isFrontend := func(a netip.Addr) bool { return slices.Contains(frontends, a) }
 	switch self := s.Self(); {
-	case len(peers) == 0:
-		return "all available peers have the Weight 0: give a positive one to each host that should get connections"
+	case !slices.ContainsFunc(s.Hosts, hasWeight):
+		return "all hosts have the Weight 0: give a positive one to each host that should get connections"
 	case slices.ContainsFunc(peers, servesAny):
 		return ""
+	case !slices.ContainsFunc(peers, isReached):
+		return explainUnreached(&peers[0])
 	case self < 0:
 		return "no host has the flag lb.Local: add this host with its Frontends, so that those of the peers have counterparts"
 	case !slices.ContainsFunc(s.Hosts[self].Frontends, isFrontend):
@@ -150,38 +203,49 @@ func (e *Engine) currentServices() []Service {
 	return e.services
 }
 
-// applyOffers tells the devices and then the policies about new offers, and about changes in how peers are reached.
-// The caller holds the roster's lock.
-func (e *Engine) applyOffers(services []Service, news map[string]offer) error {
-	r := &e.roster
-	own := frontendsByService(services)
+// offersOf returns the offers of the services that have frontends, in a new map.
+func (r *roster) offersOf(own map[string][]netip.Addr) map[string]offer {
 	offers := make(map[string]offer)
 	for name := range own {
 		if o, isKnown := r.offers[name]; isKnown {
 			offers[name] = o
 		}
 	}
-	maps.Copy(offers, news)
+	return offers
+}
+
+// applyOffers gives the peers of the offers to the engine and to the devices, and finds out how they are reached. The
+// caller holds the roster's lock.
+func (e *Engine) applyOffers(offers map[string]offer, own map[string][]netip.Addr) error {
 	if err := e.applyPeers(offers, own); err != nil {
 		return err
 	}
-	forPolicies := news
-	if modesChanged := r.findModes(); modesChanged {
-		// The devices can tell the modes only once they have the peers. New modes in turn change how the peers are
-		// described, and concern the policies of all services.
-		forPolicies = offers
-		if err := e.applyPeers(offers, own); err != nil {
-			return err
-		}
-	}
-	for name, o := range forPolicies {
-		i := slices.IndexFunc(services, func(s Service) bool { return s.Name == name })
-		policy := services[i].Policy
-		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
-		err := e.Control().SetSnapshot(name, policy, r.flagUnreached(o.snapshot), constraints, o.taken)
-		r.unreported = errors.Join(r.unreported, err)
+	// The devices can tell the modes only once they have the peers. New modes in turn change how the peers are described.
+	if modesChanged := e.roster.findModes(); modesChanged {
+		return e.applyPeers(offers, own)
 	}
 	return nil
+}
+
+// tellPolicies gives the offers to the policies of their services. The caller holds the roster's lock.
+func (e *Engine) tellPolicies(services []Service, offers map[string]offer) {
+	own := frontendsByService(services)
+	for name, o := range offers {
+		i := slices.IndexFunc(services, func(s Service) bool { return s.Name == name })
+		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
+		err := e.Control().SetSnapshot(name, services[i].Policy, e.roster.flagUnreached(o.snapshot), constraints, o.taken)
+		e.logProblem(err, o.taken)
+		for _, h := range o.snapshot.Hosts {
+			if e.roster.isUnreached(h.ID) {
+				e.logProblem(errors.New("dpr: "+explainUnreached(&h)), o.taken)
+			}
+		}
+	}
+}
+
+func explainUnreached(peer *lb.Host) string {
+	return fmt.Sprintf("peer %q gets no connections, as %v is not on an Ethernet with this host: "+
+		"give each host's Router a Tunnel of package gue, and do not set Config.Mode to L2", peer.ID, peer.Addr)
 }
 
 func frontendsByService(services []Service) map[string][]netip.Addr {
@@ -196,7 +260,8 @@ func frontendsByService(services []Service) map[string][]netip.Addr {
 	return own
 }
 
-// applyPeers gives the peers of the offers to the engine and to the devices, unless these have them.
+// applyPeers gives the peers of the offers to the engine and to the devices, unless these have them. It returns
+// the engine's error, and leaves that of the devices in the roster.
 func (e *Engine) applyPeers(offers map[string]offer, own map[string][]netip.Addr) error {
 	r := &e.roster
 	if wanted := e.describePeers(offers, own); !reflect.DeepEqual(wanted, r.wanted) {
@@ -212,23 +277,19 @@ func (e *Engine) applyPeers(offers map[string]offer, own map[string][]netip.Addr
 	if r.isApplied || r.devices == nil {
 		return nil
 	}
-	err := r.devices.setPeers(r.peers)
-	r.isApplied = err == nil
-	return err
+	r.deviceErr = r.devices.setPeers(r.peers)
+	r.isApplied = r.deviceErr == nil
+	return nil
 }
 
 // findModes asks the devices how they reach each peer, since routes change. It reports whether the answers are new.
 func (r *roster) findModes() (changed bool) {
-	if r.devices == nil {
+	if r.devices == nil || r.deviceErr != nil {
 		return false
 	}
 	modes := make(map[string]ForwardingMode, len(r.peers))
 	for _, p := range r.peers {
 		modes[p.Name] = r.devices.modeTo(p.ID)
-		if modes[p.Name] == NoPath && !r.isUnreached(p.Name) {
-			r.unreported = errors.Join(r.unreported, fmt.Errorf("dpr: peer %q gets no connections, since %v is not on an Ethernet with this host: "+
-				"give each host's Router a Tunnel of package gue, and do not set Config.Mode to L2", p.Name, p.Node.Addr()))
-		}
 	}
 	changed = !maps.Equal(modes, r.modes)
 	r.modes = modes
@@ -268,11 +329,16 @@ func (e *Engine) Peers() []Peer {
 	return slices.Clone(e.roster.peers)
 }
 
+var errHasRouter = errors.New("dpr: a Router is running with this Engine already: wait until its Run has returned")
+
 // attach tells the devices the peers, if there are any, and again whenever they change.
 func (e *Engine) attach(devices peerDevices) error {
 	r := &e.roster
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.devices != nil {
+		return errHasRouter
+	}
 	r.devices = devices
 	if r.peers == nil {
 		// Update has named no peers. Leave the devices alone, since package node gives them its peers directly.
@@ -280,7 +346,13 @@ func (e *Engine) attach(devices peerDevices) error {
 		return nil
 	}
 	r.isApplied = false
-	return e.applyOffers(e.currentServices(), nil)
+	services := e.currentServices()
+	own := frontendsByService(services)
+	if err := e.applyOffers(r.offersOf(own), own); err != nil {
+		return err
+	}
+	e.tellPolicies(services, r.offers)
+	return r.deviceErr
 }
 
 // detach undoes attach.
@@ -288,6 +360,7 @@ func (e *Engine) detach() {
 	e.roster.mu.Lock()
 	defer e.roster.mu.Unlock()
 	e.roster.devices = nil
+	e.roster.deviceErr = nil
 }
 
 // describePeers joins the hosts of all services. own has this host's frontends. Both are by service.
@@ -328,8 +401,7 @@ func (e *Engine) describePeers(offers map[string]offer, own map[string][]netip.A
 
 const ethernetMTU = 1500
 
-// listUnserved returns, for each peer, those of a service's frontends whose flows the peer would not serve. A peer that
-// names no frontends is taken to serve all.
+// listUnserved returns, for each peer, those of a service's frontends whose flows the peer would not serve.
 func (e *Engine) listUnserved(hosts *lb.Snapshot, frontends []netip.Addr) map[string][]netip.Addr {
 	var reported []netip.Addr // what the peers know of the frontends
 	if self := hosts.Self(); self >= 0 {
@@ -347,7 +419,7 @@ func (e *Engine) listUnserved(hosts *lb.Snapshot, frontends []netip.Addr) map[st
 				// Without a tunnel the peer would take the packets for its own clients', and might send them back.
 				isServed = e.modeOf(h.ID) != L2
 			}
-			if !isServed && !h.IsLocal() && len(h.Frontends) > 0 {
+			if !isServed && !h.IsLocal() {
 				unserved[h.ID] = append(unserved[h.ID], a)
 			}
 		}

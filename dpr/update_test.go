@@ -3,7 +3,9 @@ package dpr_test
 import (
 	"cmp"
 	"errors"
+	"log/slog"
 	"net/netip"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -14,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 var (
@@ -88,26 +91,96 @@ func TestUpdateRefusesMistakes(t *testing.T) {
 	require.Empty(t, b.Peers())
 }
 
-func TestUpdateWarnsIfNothingCanBeRedirected(t *testing.T) {
-	peerAt := func(a netip.Addr) lb.Host { return lb.Host{ID: "h2", Weight: 1, Frontends: []netip.Addr{a}} }
+func TestUpdateRefusesHostsThatCannotWorkTogether(t *testing.T) {
 	for want, hosts := range map[string][]lb.Host{
-		"have the Weight 0":             {selfHost, {ID: "h2"}},
-		"no host has the flag lb.Local": {peerAt(peerAddr)},
-		"lack the service's Addrs":      {{ID: "h1", Flags: lb.Local}, peerAt(peerAddr)},
-		"no peer has a counterpart":     {selfHost, peerAt(vip.Addr())},
+		"have the Weight 0":             {selfHost, {ID: "h2", Frontends: []netip.Addr{peerAddr}}},
+		`"h2" has no Frontends`:         {selfHost, {ID: "h2", Weight: 1}},
+		`two hosts have the ID "h2"`:    {selfHost, hostAt("h2", peerAddr), hostAt("h2", peerAddr.Next())},
+		"no host has the flag lb.Local": {hostAt("h2", peerAddr)},
+		"lack the service's Addrs":      {{ID: "h1", Flags: lb.Local}, hostAt("h2", peerAddr)},
+		"no peer has a counterpart":     {selfHost, hostAt("h2", vip.Addr())},
 	} {
 		b := newUpdated(t, dpr.L2)
 		for range 2 {
-			var warning *dpr.Warning
-			require.ErrorAs(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now), &warning, want)
-			require.ErrorContains(t, warning, want)
-			require.Len(t, b.Peers(), 1, "the snapshot was applied")
-			require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now), "the program is told once")
+			require.ErrorContains(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now), want)
+			require.Empty(t, b.Peers(), "nothing has changed")
+		}
+		draining := lb.Host{ID: "h2", Flags: lb.Draining, Frontends: []netip.Addr{peerAddr}}
+		require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: []lb.Host{selfHost, draining}}, b.now), "a flag is no mistake")
+	}
+}
 
-			draining := []lb.Host{selfHost, {ID: "h2", Flags: lb.Draining}}
-			require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: draining}, b.now), "a flag is no mistake")
+func hostAt(id string, a netip.Addr) lb.Host {
+	return lb.Host{ID: id, Weight: 1, Frontends: []netip.Addr{a}}
+}
+
+// newFirstEngine returns an engine as a first program makes it, with three idle hosts, and its log.
+func newFirstEngine(t *testing.T, policy lb.Policy) (e *dpr.Engine, hosts *lb.Snapshot, log *strings.Builder) {
+	self := hostAt("h1", vip.Addr())
+	self.Flags = lb.Local
+	log = new(strings.Builder)
+	e, err := dpr.New(dpr.Config{
+		Services: []dpr.Service{{Name: "web", Port: 80, Addrs: self.Frontends, Policy: policy}},
+		Logger:   slog.New(slog.NewTextHandler(log, nil)),
+	})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, e.Close()) })
+	return e, &lb.Snapshot{Hosts: []lb.Host{self, hostAt("h2", peerAddr), hostAt("h3", peerAddr.Next())}}, log
+}
+
+func TestOneReusedPacketSpreadsFlows(t *testing.T) {
+	for _, bringsGauges := range []bool{false, true} {
+		e, hosts, _ := newFirstEngine(t, policies.LeastConnections{})
+		for i := range hosts.Hosts {
+			if h := &hosts.Hosts[i]; bringsGauges {
+				h.Live = e.Live(h.ID, "web")
+			}
+		}
+		now := time.Now()
+		require.NoError(t, e.Update("web", hosts, now))
+
+		pkts := []dpr.Packet{{Buf: make([]byte, 2000)}}
+		flows := map[dpr.PeerID]int{}
+		for port := range uint16(90) {
+			p := &pkts[0]
+			p.Off = dpr.Headroom
+			p.Len = copy(p.Buf[p.Off:], tcpFrom(netip.AddrPortFrom(client.Addr(), 2000+port), syn, 1, 0))
+			e.Process(pkts, now)
+			flows[p.Peer]++
+		}
+		require.Len(t, flows, 3)
+		for _, n := range flows {
+			require.InDelta(t, 30, n, 3, flows)
 		}
 	}
+}
+
+func TestFaultsOfAPolicyAreLogged(t *testing.T) {
+	for want, pick := range map[string]lb.PickerFunc{
+		"Action":         func(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Host: 1} },
+		"update_test.go": func(lb.Flow, time.Duration) lb.Choice { panic("the stack leads here") },
+	} {
+		e, hosts, log := newFirstEngine(t, lb.PolicyFunc(func(*lb.Snapshot) lb.Picker { return pick }))
+		now := time.Now()
+		require.NoError(t, e.Update("web", hosts, now))
+		pkts := []dpr.Packet{packet(tcp(syn, 1, 0))}
+		e.Process(pkts, now)
+		require.Equal(t, dpr.ToStack, pkts[0].Verdict)
+		require.NoError(t, e.Update("web", hosts, now))
+		require.Contains(t, log.String(), want)
+	}
+}
+
+func TestSecondRunIsRefused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		stack := newPipe()
+		router := &dpr.Router{Engine: newUpdated(t, dpr.L2).Engine, Stack: stack, Network: newPipe()}
+		go router.Run(t.Context())
+		synctest.Wait()
+		require.ErrorContains(t, router.Run(t.Context()), "already")
+		stack.in <- packet(tcp(syn, 1, 0))
+		require.Equal(t, dpr.ToStack, receive(t, stack).Verdict, "the first goes on")
+	})
 }
 
 func TestLiveCountsOpenFlows(t *testing.T) {
@@ -170,13 +243,14 @@ func TestRouterTellsDevicesThePeers(t *testing.T) {
 		network.err = errors.New("no room")
 		err := b.offer("web", peerAddr)
 		require.ErrorIs(t, err, network.err)
-		require.NotErrorAs(t, err, new(*dpr.Warning))
+		require.Equal(t, network.told[0], b.Peers(), "nothing has changed")
 		stack.in <- packet(tcp(syn, 1, 0))
 		require.Equal(t, dpr.ToStack, receive(t, stack).Verdict)
 
 		network.err = nil
+		network.told = nil
 		require.NoError(t, errors.Join(b.offer("web", peerAddr), b.offer("web", peerAddr)))
-		require.Len(t, network.told, 3, "it tries again, and then nothing has changed")
+		require.Len(t, network.told, 1, "it tries again, and then nothing has changed")
 		stack.in <- packet(tcpFrom(netip.AddrPortFrom(client.Addr(), 5), syn, 1, 0))
 		require.Equal(t, b.Peers()[0].ID, receive(t, network.pipe).Peer)
 		stack.Close()
@@ -242,9 +316,9 @@ func TestFlowsGoOnlyWhereTheRouterReaches(t *testing.T) {
 				synctest.Wait()
 				require.Equal(t, tt.want, modeOfNewFlow(), "by the snapshot from before the Router ran")
 				if tt.want == dpr.NoPath {
-					require.ErrorContains(t, b.offer("web", peerAddr), `peer "h2" gets no connections, since 198.51.100.2 is not on an Ethernet`)
+					require.ErrorContains(t, b.offer("mail", peerAddr), "198.51.100.2 is not on an Ethernet")
 				}
-				require.NoError(t, b.offer("web", peerAddr), "the program is told once")
+				require.NoError(t, b.offer("web", peerAddr), "a service that has peers already follows its snapshots")
 				require.Equal(t, tt.want, modeOfNewFlow())
 
 				network.hasPeer.Store(true)

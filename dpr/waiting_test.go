@@ -132,7 +132,7 @@ func TestASlowKernelDelaysOnlyItsFlow(t *testing.T) {
 			}
 			kernel.method = tt.method
 			slow := packetOf(tt.slow)
-			slow[0].Mode = tt.mode
+			slow[0].FromMode = tt.mode
 			slowIsDone := start(func() { x.Process(slow, x.now) })
 			requireSignal(t, kernel.entered, "the kernel was not called")
 

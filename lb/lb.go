@@ -228,8 +228,8 @@ func (s *Snapshot) Self() int {
 	return -1
 }
 
-// A Flow identifies a new connection by two hashes. All hosts of a cluster compute the same
-// ones. They are also a picker's only source of randomness, so that a run can be repeated.
+// A Flow describes a new connection. All hosts of a cluster compute the same two
+// hashes. They are also a picker's only source of randomness, so that a run can be repeated.
 type Flow struct {
 	// Conn hashes the whole connection: both addresses, both ports, protocol.
 	Conn uint64
@@ -239,6 +239,9 @@ type Flow struct {
 	// port. If the service has only one port and the frontend is IPv6, it is the lower 64 bits of its
 	// address, which are the same on all hosts. It is not a hash.
 	Object uint64
+	// ClientAddr is where the connection comes from, and Frontend is what the client has dialled. IPv4 addresses are
+	// never mapped into IPv6. A simulator leaves both zero.
+	ClientAddr, Frontend netip.AddrPort
 }
 
 // An Action is what to do with a new connection.
@@ -253,7 +256,8 @@ const (
 	Refuse
 )
 
-// A Choice is the result of Pick. The zero Choice serves the connection locally.
+// A Choice is the result of Pick. The zero Choice serves the connection locally, so always give a Host together with
+// the Action Redirect. A router logs a Host without it, but cannot notice that of the host with the index 0.
 type Choice struct {
 	// Action is what to do with the connection.
 	Action Action
@@ -267,6 +271,11 @@ type Choice struct {
 
 // A Policy builds pickers. Some policies keep state between snapshots. These are used by pointer, and each
 // service needs its own.
+//
+// Build and Pick run under locks of the router. So they must not block, and must call no method of the engine or the
+// node, not even to read a status. They may use the snapshot, other policies, and your program's own atomic values.
+// After a panic the connection is served here, and the log has the stack. A node also logs a call that blocks. It serves
+// its own clients until a stuck Build returns, but a stuck Pick stops its router.
 type Policy interface {
 	// Build makes a picker for a snapshot. It is called for each new snapshot, off the
 	// packet path, and may allocate. Services that share a policy may call it at the same
@@ -281,7 +290,7 @@ func Validate(p Policy) error {
 	switch v := reflect.ValueOf(p); {
 	case p == nil:
 		return errors.New("lb: the policy is nil: give one")
-	case v.Kind() == reflect.Pointer && v.IsNil():
+	case v.Kind() == reflect.Pointer && v.IsNil(), v.Kind() == reflect.Func && v.IsNil():
 		return fmt.Errorf("lb: the policy is a nil %T: give one", p)
 	}
 	if outer, ok := p.(interface{ Validate() error }); ok {
@@ -297,6 +306,18 @@ type Picker interface {
 	// differences between the two mean something.
 	Pick(f Flow, now time.Duration) Choice
 }
+
+// PolicyFunc makes a function a [Policy], as http.HandlerFunc makes one a handler.
+type PolicyFunc func(s *Snapshot) Picker
+
+// Build calls the function.
+func (build PolicyFunc) Build(s *Snapshot) Picker { return build(s) }
+
+// PickerFunc makes a function a [Picker].
+type PickerFunc func(f Flow, now time.Duration) Choice
+
+// Pick calls the function.
+func (pick PickerFunc) Pick(f Flow, now time.Duration) Choice { return pick(f, now) }
 
 // A QuotaPicker is a Picker that can tell in advance how many connections the local host will serve: its
 // local quota. The BPF datapath passes that many to the local stack without a detour through the engine.

@@ -32,13 +32,12 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 
 	// Long means hide a queue, since a wait counts for less than 3 s, and long polls count, too. But beside such waits
 	// the price is small, so the peer relieves the host as a near one would.
-	if peer.MeanWait > negligiblePrice*price {
+	if loadrule.IsNegligible(price, peer.MeanWait) {
 		return int(untilRelief)
 	}
 
 	// A burst makes a queue that may be gone at once. So spillover begins only when the host has proved to be slower.
-	isSlower := h.MeanWait > peer.MeanWait+price/2
-	if !isSlower {
+	if !loadrule.IsSlower(h.MeanWait, peer.MeanWait, price) {
 		return math.MaxInt32
 	}
 
@@ -48,9 +47,6 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 	untilWorthwhile := tolerable + 1 - load.Waiting
 	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))
 }
-
-// negligiblePrice is how many times longer than a price a wait must be, so that the price does not matter.
-const negligiblePrice = 10
 
 // arrivalsIn returns how many connections the host gets in a time.
 func (h *Host) arrivalsIn(d time.Duration) int64 {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -16,10 +17,11 @@ import (
 // A Cluster is this host's part in a cluster: it reports the host's load, and learns that of the peers. Several
 // goroutines may call its methods at once. Only [Join] makes a Cluster.
 type Cluster struct {
-	table   *reports.Table
-	public  Table
-	notices *noticeSocket
-	period  time.Duration
+	table    *reports.Table
+	public   Table
+	notices  *noticeSocket
+	period   time.Duration
+	services []Service
 
 	leave   context.CancelCauseFunc
 	left    <-chan struct{}
@@ -42,8 +44,9 @@ func Join(cfg Config) (*Cluster, error) {
 		return nil, fmt.Errorf("loadinfo: %w", err)
 	}
 	c := &Cluster{
-		table:  reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live, KeepSilent: true}),
-		period: cfg.Period,
+		table:    reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live, KeepSilent: true}),
+		period:   cfg.Period,
+		services: slices.Clone(cfg.Services),
 	}
 	self := cfg.describeSelf()
 	if err := c.table.SetSelf(self); err != nil {
@@ -154,9 +157,13 @@ func (c *Cluster) snapshot(service string) *lb.Snapshot {
 func (c *Cluster) Table() *Table { return &c.public }
 
 // SetHealthy says whether this host's server for a service works, as it does at first. While it does not, the host
-// gets no new connections of the service. Peers are told at once.
-func (c *Cluster) SetHealthy(service string, healthy bool) {
+// gets no new connections of the service. Peers are told at once. It fails only for a service that Config.Services lacks.
+func (c *Cluster) SetHealthy(service string, healthy bool) error {
+	if !slices.ContainsFunc(c.services, func(s Service) bool { return s.Name == service }) {
+		return fmt.Errorf("loadinfo: there is no service %q: give a name from Config.Services", service)
+	}
 	c.table.SetHealth(service, healthy, false)
+	return nil
 }
 
 // Close tells the peers to send no new connections here, and closes the sockets. With gossip that takes about a

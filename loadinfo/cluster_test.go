@@ -132,7 +132,8 @@ func TestHostsLearnAboutEachOther(t *testing.T) {
 			require.EqualValues(t, 7, snap.Hosts[2].Estimate())
 		}
 
-		b.SetHealthy("web", false)
+		require.ErrorContains(t, b.SetHealthy("wbe", false), `no service "wbe"`)
+		require.NoError(t, b.SetHealthy("web", false))
 		a.awaitEligible(t, addrs[0], addrs[2])
 		b.SetHealthy("web", true)
 		a.awaitEligible(t, addrs...)

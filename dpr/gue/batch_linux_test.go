@@ -109,7 +109,7 @@ func TestGSOPacketsAreJoinedAgain(t *testing.T) {
 		for pkts := dpr.NewPackets(1, dpr.MaxPacket); len(got) < payload; {
 			_, err := b.Read(pkts)
 			require.NoError(t, err)
-			require.Equal(t, dpr.TunnelAndBack, pkts[0].Mode)
+			require.Equal(t, dpr.TunnelAndBack, pkts[0].FromMode)
 			if len(got) == 0 {
 				require.Equal(t, want.GSO, pkts[0].GSO)
 			}
@@ -141,7 +141,7 @@ func TestBatchesKeepTheirOrder(t *testing.T) {
 		require.NoError(t, err)
 		for i, p := range pkts[:n] {
 			require.Equal(t, rest[i].Bytes(), p.Bytes())
-			require.Equal(t, rest[i].Mode, p.Mode)
+			require.Equal(t, rest[i].Mode, p.FromMode)
 		}
 	}
 	require.Less(t, reads, len(sent))

@@ -51,6 +51,6 @@ func Example() {
 		log.Fatal(err)
 	}
 	received := gopacket.NewPacket(in[0].Bytes(), layers.LayerTypeIPv4, gopacket.Default)
-	fmt.Println(received.NetworkLayer().NetworkFlow(), "from peer", in[0].Peer)
+	fmt.Println(received.NetworkLayer().NetworkFlow(), "from peer", in[0].From)
 	// Output: 203.0.113.7->192.0.2.1 from peer 7
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// Read waits for packets from peers, and returns as many as have arrived together. Their Peer is the sender, and their
-// Mode is the one it gave: Tunnel, TunnelAndBack or Relayed. They may be GSO packets or have partial checksums if
+// Read waits for packets from peers, and returns as many as have arrived together. Their From is the sender, and their
+// FromMode is the one it gave: Tunnel, TunnelAndBack or Relayed. They may be GSO packets or have partial checksums if
 // Config.GRO is set, or if the BPF datapath sent them over a virtual link. Buffers made for [dpr.MaxPacket] bytes hold
 // every packet; longer ones are dropped. After Close the error matches os.ErrClosed.
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
@@ -36,7 +36,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 		from := peers.byAddr[m.addr.Addr().Unmap()]
 		datagram := m.first()
 		inner, why := u.decapDatagram(datagram, from, m.tos)
-		mayJoin := inner != nil && joinable && pkts[n-1].Peer == from.id && pkts[n-1].Mode == modeOf(datagram)
+		mayJoin := inner != nil && joinable && pkts[n-1].From == from.id && pkts[n-1].FromMode == modeOf(datagram)
 		joined := mayJoin && segment.Join(&pkts[n-1], inner)
 		switch {
 		case inner == nil || joined: // the datagram needs no element of pkts
@@ -46,7 +46,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			why = badInner
 		default:
 			p := &pkts[n]
-			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Mode: modeOf(datagram)}
+			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), From: from.id, FromMode: modeOf(datagram)}
 			copy(p.Bytes(), inner)
 			p.GSO = offloadOf(inner, m.size)
 			joinable = u.gro && !p.GSO.NeedsCsum

@@ -53,7 +53,7 @@ func read(t *testing.T, u *Uplink) []byte {
 	n, err := u.Read(pkts)
 	require.NoError(t, err)
 	require.Equal(t, 1, n)
-	require.Equal(t, peerA, pkts[0].Peer)
+	require.Equal(t, peerA, pkts[0].From)
 	require.Equal(t, dpr.Headroom, pkts[0].Off)
 	return pkts[0].Bytes()
 }

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
@@ -18,6 +19,7 @@ type setup struct {
 	// formerServices holds earlier versions of services that still have connections. Their endpoints may overlap
 	// those of current services.
 	formerServices []Service
+	reconfiguredAt time.Time // zero before the first Reconfigure
 }
 
 // endpoints returns this host's endpoints. Removed ones are included unless a current one covers them.

@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/callback"
 )
 
 // A stop must leave no client hanging. A connection needs the router if it is redirected: a peer serves it for this
@@ -34,7 +35,7 @@ import (
 // When Shutdown's context is done, it takes step 4, unless the node is being changed just then, and calls Close.
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
-// Like Close, it waits for running calls of the functions in Config, so these must not call it.
+// The functions in Config must not call it.
 //
 // It sends new connections and this host's UDP flows to the peers, and closes the listeners once the peers know. Then
 // it waits until the connections that the listeners have accepted are closed, and until no connection needs the router.
@@ -53,7 +54,8 @@ import (
 // as the start of a stream or an HTTP/2 control frame. Only Linux can tell that a connection is idle.
 //
 // If ctx is done first, Shutdown resets the connections that still need the router, at both ends, and returns ctx's
-// error. That usually takes a fraction of a second. Other accepted connections stay open. Always give ctx a deadline,
+// error. That usually takes a fraction of a second. A router that a function of the program holds up for three seconds
+// more is abandoned, and the error says so. Other accepted connections stay open. Always give ctx a deadline,
 // since a busy connection or a redirected UDP flow may never end.
 //
 // If the next program is waiting for the router, and listens on a shared socket or with SO_REUSEPORT, it
@@ -65,8 +67,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	select {
 	case <-n.ended:
 	case <-ctx.Done():
-		n.endQUICAtDeadline()
-		return errors.Join(ctx.Err(), n.Close())
+		return errors.Join(ctx.Err(), n.closeAtDeadline())
 	}
 
 	// The router has ended, or there was none. What is left are the connections that do not need it.
@@ -82,6 +83,23 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		}
 	}
 }
+
+// closeAtDeadline closes the node, but does not wait long for a router that is stuck.
+func (n *Node) closeAtDeadline() error {
+	const grace = 3 * time.Second // enough for the last calls to distant peers
+	err, stuck := callback.Within(new(callback.Guard), grace, func() error {
+		n.endQUICAtDeadline()
+		return n.Close()
+	})
+	if stuck != nil {
+		n.stop()
+		return errAbandoned
+	}
+	return err
+}
+
+var errAbandoned = errors.New("node: the router is abandoned, with its devices and redirected connections: " +
+	"it ends when a stuck function of the program returns, such as a policy's Pick, or with the process")
 
 const (
 	// drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"encoding/json"
 	"fmt"
 	"iter"
 
@@ -22,6 +23,19 @@ type Status struct {
 	Services map[string]ServiceStatus
 	// Hosts are this host and its peers, including those that are down but were not retired.
 	Hosts []HostStatus
+}
+
+// MarshalJSON encodes all fields as usual, but Alone as its text, or as null.
+func (s Status) MarshalJSON() ([]byte, error) {
+	type fields Status // without this method
+	shown := struct {
+		fields
+		Alone *string
+	}{fields: fields(s)}
+	if s.Alone != nil {
+		shown.Alone = new(s.Alone.Error())
+	}
+	return json.Marshal(shown)
 }
 
 // A ServiceStatus is the state of a service on this host.

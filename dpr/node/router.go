@@ -40,6 +40,7 @@ type router struct {
 	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
 	lag          lag
 	loggedErrors once.Filter // errors that were already logged
+	callbacks    sync.Map    // of *callbacks, by service
 
 	// Anybody may read current and view. Only the holder of mu replaces them.
 	current atomic.Pointer[setup]
@@ -51,7 +52,6 @@ type router struct {
 	pendingRequests []cluster.Request // what the machine has asked for, and the loop has not started yet
 	wiring          wiring
 	wait            restartWait
-	memories        map[string]*sync.Map // the lb.Snapshot.Memory of each service
 	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
 	tableFull       bool                 // the NAT table is full
 	noTakeover      bool                 // this host must not or cannot take over, as its reports say
@@ -354,6 +354,7 @@ func (r *router) listWorkers() []func(context.Context) error {
 		r.followPeerNames,
 		r.sampleResources,
 		r.runLoop,
+		r.watchPicks,
 		r.templates.Run,
 		r.monitor.Run,
 		r.followHealth,

@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
@@ -87,7 +88,11 @@ func (l *loop) moveUnserved(now time.Time) {
 	}
 	l.moveUnservedAt = now.Add(releaseInterval)
 	current := l.current.Load()
-	for i, s := range slices.Concat(current.Services, current.formerServices) {
+	services := current.Services
+	if now.Sub(current.reconfiguredAt) < choice.MaxRestartTime { // Later, former services have got no new flows.
+		services = slices.Concat(services, current.formerServices)
+	}
+	for i, s := range services {
 		if s.Proto != dpr.UDP {
 			continue
 		}

@@ -1,9 +1,8 @@
 package node
 
 import (
-	"cmp"
 	"slices"
-	"sync"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -46,7 +45,6 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		udpDrains      []udpDrain
 		awaited        []string
 		needRouter     []string
-		memories       = make(map[string]*sync.Map)
 		persistence    = make(map[string]time.Duration)
 		withPeer       []string
 		someUseNotices bool // a service has current notices
@@ -54,8 +52,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 	)
 	for k, s := range services {
 		snap := snapshots[k]
-		memories[s.Name] = cmp.Or(r.memories[s.Name], new(sync.Map))
-		snap.Memory = memories[s.Name]
+		snap.Memory = &r.callbacksOf(s.Name).memory
 		snap.Persistent = s.Persistence > 0
 		s.Policy = setPrices(s.Policy, snap, v.routes)
 		outcome := r.judge.Evaluate(s.forChecks(), snap, facts, now)
@@ -102,11 +99,10 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 
 		policy := r.choosePolicy(&s, constraints, isListening || facts.NoRedirects)
 		err := r.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
-		if err != nil && r.loggedErrors.IsNew(err.Error(), now) {
+		if err != nil && r.loggedErrors.IsNew(withoutStack(err), now) {
 			r.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)
 		}
 	}
-	r.memories = memories
 	if !r.wait.isFrozen {
 		r.wait.bequest = needRouter
 	}
@@ -120,6 +116,12 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		v.withPeer = withPeer
 	})
 	return someUseNotices && !someUseReports
+}
+
+// withoutStack returns an error's first line. The stack of a panic differs each time.
+func withoutStack(err error) string {
+	summary, _, _ := strings.Cut(err.Error(), "\n")
+	return summary
 }
 
 // findAwaited returns the hosts for which new flows of a service would wait, since their routers may only be restarting.
@@ -150,7 +152,7 @@ func (r *router) choosePolicy(s *Service, c *choice.Constraints, mustStay bool) 
 	case mustStay:
 		return policies.Stay{}
 	default:
-		return configured
+		return r.callbacksOf(s.Name).guardPolicy(configured)
 	}
 }
 

@@ -37,6 +37,7 @@ func (r *router) Reconfigure(cfg Config) error {
 	if err != nil {
 		return err
 	}
+	next.reconfiguredAt = time.Now()
 	r.listenForSessions(old, next)
 	return r.replaceSetup(old, next)
 }
@@ -135,7 +136,7 @@ func (r *router) dropUnused() {
 		return
 	}
 	r.engine.Tick(time.Now()) // updates its connection counts
-	next := &setup{Config: old.Config}
+	next := &setup{Config: old.Config, reconfiguredAt: old.reconfiguredAt}
 	for _, was := range old.formerServices {
 		if r.usage.hasConns(was.Name) {
 			next.formerServices = append(next.formerServices, was)

@@ -31,7 +31,8 @@ func (r *router) publishSelf(s *setup) error {
 	}
 	var watchable []notices.ServiceConfig
 	for _, service := range s.Services {
-		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: service.Load})
+		load := r.callbacksOf(service.Name).guardLoad(service.Load)
+		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
 	}
 	r.notifier.SetServices(watchable)
 	return r.table.SetSelf(self)

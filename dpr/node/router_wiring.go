@@ -415,13 +415,24 @@ func (w *wiring) giveToStandbys(peers []dpr.Peer) {
 			continue
 		}
 		if j := slices.IndexFunc(peers, func(p dpr.Peer) bool { return p.Name == name }); j >= 0 {
-			standby := &peers[j]
-			standby.Addrs = slices.Concat(standby.Addrs, owner.Addrs)
-			standby.Counterparts = slices.Concat(standby.Counterparts, owner.Counterparts)
-			owner.Addrs = nil
-			owner.Counterparts = nil
+			moveFrontends(owner, &peers[j], peers)
 		}
 	}
+}
+
+// moveFrontends leaves out the addresses that another peer has, too, since nobody takes those over.
+func moveFrontends(owner, standby *dpr.Peer, peers []dpr.Peer) {
+	addrs := slices.Clone(owner.Addrs)
+	counterparts := slices.Clone(owner.Counterparts)
+	owner.Addrs = nil
+	owner.Counterparts = nil
+
+	addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool {
+		return slices.ContainsFunc(peers, func(p dpr.Peer) bool { return slices.Contains(p.Addrs, a) })
+	})
+	counterparts = slices.DeleteFunc(counterparts, func(c dpr.Counterpart) bool { return !slices.Contains(addrs, c.Frontend) })
+	standby.Addrs = slices.Concat(standby.Addrs, addrs)
+	standby.Counterparts = slices.Concat(standby.Counterparts, counterparts)
 }
 
 // findStandbys returns, by owner, the peer that has taken over its addresses. A claim does not count against an owner

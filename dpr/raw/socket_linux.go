@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // batchSize is the most packets in one system call.
@@ -59,7 +60,7 @@ func openSocket(family, protocol int) (int, error) {
 	fd, err := unix.Socket(family, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return -1, fmt.Errorf("open a socket: %w: run as root or with CAP_NET_RAW", err)
+		return -1, fmt.Errorf("open a socket: %w: %s", err, setting.HowToGet("CAP_NET_RAW"))
 	case errors.Is(err, unix.EAFNOSUPPORT) && family == unix.AF_PACKET:
 		return -1, fmt.Errorf("open a packet socket: %w: load the kernel's module (modprobe af_packet), and let the service use AF_PACKET", err)
 	case err != nil:
@@ -79,7 +80,7 @@ func setOptions(fd, family int) error {
 	mmsg.EnlargeBuffers(fd)
 	mark := uint32(Mark) // as a constant it would not fit an int of 32 bits
 	if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, int(mark)); err != nil {
-		return fmt.Errorf("SO_MARK: %w: run as root or with CAP_NET_ADMIN", err)
+		return fmt.Errorf("SO_MARK: %w: %s", err, setting.HowToGet("CAP_NET_ADMIN"))
 	}
 	// Like the packet socket, the IP sockets send all that fits the interface. By default they would believe ICMP errors
 	// about the path, which anybody can forge.

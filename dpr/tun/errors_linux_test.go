@@ -31,7 +31,7 @@ func TestReadDropsBadPackets(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, n)
 	buf := make([]byte, dpr.Headroom+len(fits))
-	pkts := []dpr.Packet{{Buf: buf, Peer: 7}}
+	pkts := []dpr.Packet{{Buf: buf, From: 7}}
 	n, err = i.Read(pkts)
 	require.NoError(t, err)
 	require.Equal(t, []dpr.Packet{{Buf: buf, Off: dpr.Headroom, Len: len(fits)}}, pkts[:n])

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/vnet"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 const device = "/dev/net/tun"
@@ -86,11 +87,11 @@ func describeCreation(name string) string {
 func remedy(err error) string {
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return ": run as root or with CAP_NET_ADMIN, and not in a user namespace that has no network of its own"
+		return ": " + setting.HowToGet("CAP_NET_ADMIN") + ", and access to " + device + "; a user namespace needs a network of its own"
 	case errors.Is(err, unix.EACCES):
 		return ": run as root, or give this user the right to open it"
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENODEV):
-		return ": load the kernel's module (modprobe tun), or give the container the device"
+		return ": load the kernel's module (modprobe tun), or give the container the device (Docker: --device=" + device + ")"
 	case errors.Is(err, unix.EBUSY):
 		return ": another process has this interface, choose another name"
 	case errors.Is(err, unix.EINVAL):

@@ -56,14 +56,13 @@ func (r *replay) configure() error {
 		snap := &lb.Snapshot{Hosts: []lb.Host{r.hosts[0]}}
 		snap.Hosts[0].Frontends = s.Addrs
 		for _, h := range r.hosts[1:] {
-			h.Live = r.engine.Live(h.ID, s.Name)
+			if len(h.Frontends) == 0 {
+				h.Frontends = s.Addrs // The peer shares them, so no address need be made up.
+			}
 			snap.Hosts = append(snap.Hosts, h)
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-		var warning *dpr.Warning
-		if err := r.engine.Update(s.Name, snap, r.now); errors.As(err, &warning) {
-			fmt.Fprintln(r.out, "warning:", warning)
-		} else if err != nil {
+		if err := r.engine.Update(s.Name, snap, r.now); err != nil {
 			return err
 		}
 	}

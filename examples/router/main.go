@@ -68,13 +68,16 @@ func main() {
 	// A host whose server is down has the fewest connections, so it must tell its peers to send it none.
 	go func() {
 		for check := health.TCP(netip.AddrPortFrom(addrs[0], 80).String()); ; time.Sleep(time.Second) {
-			cluster.SetHealthy("web", check(ctx) == nil)
+			_ = cluster.SetHealthy("web", check(ctx) == nil) // It fails only for an unknown service.
 		}
 	}()
 
 	// The kernel steers the service's packets into the TUN. Raw sockets send to peers and clients.
 	network := must(raw.Open())
-	w := must(water.New(water.Config{DeviceType: water.TUN}))
+	w, err := water.New(water.Config{DeviceType: water.TUN})
+	if err != nil {
+		log.Fatalf("TUN: %v: it needs CAP_NET_ADMIN and /dev/net/tun (Docker: --cap-add=NET_ADMIN --device=/dev/net/tun)", err)
+	}
 	stack := must(capture.Open(capture.Config{TUN: must(tun.Adopt(w, nil)), Name: w.Name(), Services: services}))
 	log.Print("sharing the connections to port 80 with the peers, by least connections")
 	router := dpr.Router{Engine: engine, Stack: stack, Network: network}

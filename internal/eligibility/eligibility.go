@@ -144,9 +144,12 @@ func (h *Host) evaluate() Verdict {
 	return v
 }
 
-// AnyPasses reports whether a host that still reports passes its check.
+// AnyPasses reports whether a host that is meant to serve, and still reports, passes its check.
 func AnyPasses(hosts []Host) bool {
-	return slices.ContainsFunc(hosts, func(h Host) bool { return !h.Stale && h.Check.isHealthy() })
+	return slices.ContainsFunc(hosts, func(h Host) bool {
+		isMeantToServe := !h.Draining && h.Weight > 0
+		return isMeantToServe && !h.Stale && h.Check.isHealthy()
+	})
 }
 
 // exclude keeps new connections away from a host. An earlier cause stays.

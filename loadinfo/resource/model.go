@@ -46,8 +46,11 @@ type EWMA struct {
 // ewmaMemory smooths the scheduler's noise, but follows a sudden load within seconds.
 const ewmaMemory = 5 * time.Second
 
-// Observe implements Model.
+// Observe implements Model. It ignores a sample that is not finite, which would never fade.
 func (m *EWMA) Observe(x float64, at time.Time) {
+	if math.IsNaN(x) || math.IsInf(x, 0) {
+		return
+	}
 	if !m.started {
 		m.mean = x
 		m.last = at
@@ -101,8 +104,11 @@ type AR1 struct {
 
 const arMemory = 200
 
-// Observe implements Model.
+// Observe implements Model. It ignores a sample that is not finite, which would never fade.
 func (m *AR1) Observe(x float64, at time.Time) {
+	if math.IsNaN(x) || math.IsInf(x, 0) {
+		return
+	}
 	memory := m.Memory
 	if memory <= 0 || math.IsNaN(memory) {
 		memory = arMemory

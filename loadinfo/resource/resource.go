@@ -87,6 +87,8 @@ func (r Reading) Share() float64 {
 }
 
 // A Registry holds a host's resources. Several goroutines may call its methods at once.
+//
+// The zero Registry is empty and ready.
 type Registry struct {
 	sampling sync.Mutex // held while meters measure
 
@@ -105,7 +107,7 @@ var errUnsampled = errors.New("resource: not sampled yet")
 
 // NewRegistry returns an empty registry.
 func NewRegistry() *Registry {
-	return &Registry{resources: map[string]*entry{}}
+	return new(Registry)
 }
 
 // Add adds a resource, or replaces one with the same name. It fails if a field is invalid, or if a report has
@@ -126,6 +128,9 @@ func (r *Registry) Add(res Resource) error {
 	needsRoom := !replaces && !isStandard(res.Name)
 	if needsRoom && r.countNamed() >= reports.MaxNamedResources {
 		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", res.Name, reports.MaxNamedResources)
+	}
+	if r.resources == nil {
+		r.resources = make(map[string]*entry)
 	}
 	r.resources[res.Name] = &entry{Resource: res, err: errUnsampled}
 	return nil

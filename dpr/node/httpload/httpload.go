@@ -73,8 +73,7 @@ type fewestRequests struct {
 }
 
 func (b *fewestRequests) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	isUpgrade := r.Header.Get("Upgrade") != "" || r.Method == http.MethodConnect
-	if !isUpgrade {
+	if !isUpgrade(r) {
 		if r.ProtoMajor < 3 && b.shouldShed(time.Now()) {
 			w.Header().Set("Connection", "close")
 		}
@@ -84,9 +83,16 @@ func (b *fewestRequests) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	b.next.ServeHTTP(w, r)
 }
 
+// isUpgrade reports whether a request asks for a lasting stream. Java's client offers h2c with each ordinary request.
+func isUpgrade(r *http.Request) bool {
+	protocol := r.Header.Get("Upgrade")
+	changesProtocol := protocol != "" && protocol != "h2c"
+	return changesProtocol || r.Method == http.MethodConnect
+}
+
 func (b *fewestRequests) shouldShed(now time.Time) bool {
 	p := b.latest.Load()
-	if p == nil || now.Sub(p.builtAt) > maxPickerAge || p.self < 0 || len(p.nearPeers) == 0 {
+	if p == nil || now.Sub(p.builtAt) > maxPickerAge || p.self < 0 || !p.hasPeer {
 		return false
 	}
 	if p.Hosts[p.self].Flags&lb.Draining != 0 {
@@ -117,7 +123,12 @@ func (b *fewestRequests) shouldShed(now time.Time) bool {
 func (b *fewestRequests) Build(s *lb.Snapshot) lb.Picker {
 	p := &picker{Snapshot: s, self: s.Self(), builtAt: time.Now(), byConns: policies.LeastConnections{}.Build(s)}
 	for i := range s.Hosts {
-		if h := &s.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Price == 0 {
+		h := &s.Hosts[i]
+		if !h.Eligible() || h.IsLocal() {
+			continue
+		}
+		p.hasPeer = true
+		if h.Price == 0 {
 			p.nearPeers = append(p.nearPeers, i)
 		}
 	}
@@ -128,7 +139,8 @@ func (b *fewestRequests) Build(s *lb.Snapshot) lb.Picker {
 type picker struct {
 	*lb.Snapshot
 	self      int   // the index of this host, or -1
-	nearPeers []int // those that may get connections
+	hasPeer   bool  // some peer may get connections
+	nearPeers []int // those of them without a price
 	builtAt   time.Time
 	byConns   lb.Picker
 }

@@ -44,7 +44,7 @@ func newPipe() *pipe { return &pipe{in: make(chan dpr.Packet), closed: make(chan
 func (p *pipe) Read(pkts []dpr.Packet) (int, error) {
 	select {
 	case x := <-p.in:
-		pkts[0].Off, pkts[0].GSO, pkts[0].Peer = dpr.Headroom, dpr.GSO{}, x.Peer
+		pkts[0].Off, pkts[0].GSO, pkts[0].From = dpr.Headroom, dpr.GSO{}, x.From
 		pkts[0].Len = copy(pkts[0].Buf[dpr.Headroom:], x.Buf)
 		return 1, nil
 	case <-p.closed:

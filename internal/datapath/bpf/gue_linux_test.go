@@ -52,7 +52,7 @@ func TestTunnelToASocket(t *testing.T) {
 			read := func() dpr.Packet {
 				_, err := b.Read(pkts)
 				require.NoError(t, err)
-				require.Equal(t, dpr.TunnelAndBack, pkts[0].Mode)
+				require.Equal(t, dpr.TunnelAndBack, pkts[0].FromMode)
 				return pkts[0]
 			}
 			write(client, dprtest.TCP(from, at(addrs(w.a), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})

@@ -109,7 +109,7 @@ func (d *Device) checkDelivery() error {
 	}
 	for i, c := range known.canaries {
 		if !arrived[firstCanaryPort+i] {
-			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers through that interface's egress: "+
+			return fmt.Errorf("%s has just lost its carrier, or a filter there drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))
 		}
 	}

@@ -90,7 +90,15 @@ func (*countingTuples) Leases() (steer.TimesLeft, error) { return nil, nil }
 // socketsAt has a connection for each client port that is true.
 type socketsAt struct {
 	Sockets
-	open map[uint16]bool
+	open    map[uint16]bool
+	closing []dpr.FlowKey
+}
+
+func (s socketsAt) List(each func(dpr.FlowKey, bool)) error {
+	for _, c := range s.closing {
+		each(c, true)
+	}
+	return nil
 }
 
 func (s socketsAt) SocketStates(list []dpr.FlowKey) (states []flowstate.SocketState, _ error) {
@@ -118,6 +126,12 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	require.Len(t, inherited, 1)
 	require.EqualValues(t, open, inherited[0].Client.Port())
 	require.Len(t, kernel.has, 2)
+	require.Equal(t, flowstate.Established, inherited[0].State)
+
+	// If the server has closed the connection, it is no load.
+	third := newJournal(kernel, nil, socketsAt{open: map[uint16]bool{open: true}, closing: []dpr.FlowKey{inherited[0].Inner}})
+	require.NoError(t, third.load(nil, nil, time.Now()))
+	require.Equal(t, flowstate.Closing, third.pendingAt([]netip.Addr{frontend.Addr()})[0].State)
 
 	// The same client dials this host itself, from the same ports. It must not take the inherited flow's inner tuple.
 	for port, passes := range map[uint16]bool{open: false, ended: true} {

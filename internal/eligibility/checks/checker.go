@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/callback"
 	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -27,6 +28,8 @@ type target struct {
 	// AsksKernel says that the check does not involve the server. If it is slow, the router has stalled, so its result
 	// counts however late it comes.
 	AsksKernel bool
+
+	calls *callback.Guard // made by the first check
 }
 
 const (
@@ -50,7 +53,7 @@ type checker struct {
 	logged map[string]*stage // the last verdict that was logged, by service
 }
 
-// Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
+// Run checks until the context is done, even if there is nothing to check. Only a stuck check outlives it.
 func (c *checker) Run(ctx context.Context) {
 	var checking panics.Group
 	logged := make(map[string]*stage, len(c.Services))
@@ -150,7 +153,14 @@ func (s *target) checkOnce(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
-	err := s.Check(ctx)
+	if s.calls == nil {
+		s.calls = new(callback.Guard)
+	}
+	const grace = 200 * time.Millisecond // for a check that heeds its context, and has more to say
+	err, stuck := callback.Call(ctx, s.calls, grace, func() error { return s.Check(ctx) })
+	if stuck != nil {
+		return fmt.Errorf("%w: the check has not returned, although its context is done", context.DeadlineExceeded)
+	}
 	deadline, _ := ctx.Deadline()
 	isInTime := ctx.Err() == nil && time.Now().Before(deadline) // a socket's deadline may pass before the context's
 	switch {

@@ -185,7 +185,7 @@ func (p *pathTable) filterOf(to *probeTarget) *distanceFilter {
 		}
 	}
 	f := &distanceFilter{Distance: Distance{IsFar: to.wasFar, NearUntil: to.nearUntil}}
-	wasHandshakeQuick := 0 < to.handshake && to.handshake < price.FarRoundTrip
+	wasHandshakeQuick := 0 < to.handshake && to.handshake < price.FarRoundTrip*4/5 // clearly below the threshold
 	if wasHandshakeQuick && !to.wasFar {
 		f.samples = []time.Duration{to.handshake}
 		f.RoundTrip = to.handshake

@@ -155,17 +155,17 @@ func TestQuickHandshakeShowsThatAPeerIsNear(t *testing.T) {
 }
 
 func TestOnlyAVerdictOnDistanceWakesTheNode(t *testing.T) {
-	for roundTrip, wakes := range map[time.Duration]bool{3 * ms: false, 30 * ms: true} {
+	for roundTrip, wakes := range map[time.Duration]bool{3 * ms: true, 30 * ms: false} {
 		p := newTestTable("b")
 		_, results := probeWithDelay(t, p, func(at time.Duration) time.Duration {
 			if at > time.Minute {
 				return roundTrip
 			}
 			select {
-			case <-p.changed: // the path is new
+			case <-p.changed: // the path is new, or has become far
 			default:
 			}
-			return ms
+			return 20 * ms
 		})
 		require.Equal(t, roundTrip, results.Distances()["b"].RoundTrip)
 		require.Equal(t, wakes, len(p.changed) > 0, roundTrip)

@@ -32,7 +32,7 @@ type Log struct {
 // A slot is an entry of the ring.
 type slot struct {
 	mu          sync.Mutex
-	flow        lb.Flow
+	flowHash    uint64           // lb.Flow.Conn
 	at          time.Duration    // by the clock of Pick
 	summary     *snapshotSummary // nil: unused
 	isQuota     bool             // it stands for the connections that the kernel served under a local quota, and has no flow
@@ -165,7 +165,7 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 		return
 	}
 	defer entry.mu.Unlock() // deferred, since this panics if a policy names a host that does not exist
-	entry.flow = f
+	entry.flowHash = f.Conn
 	entry.at = now
 	entry.summary = x
 	entry.isQuota = isQuota
@@ -227,7 +227,7 @@ func (e *slot) read() Record {
 		return Record{}
 	}
 	return Record{
-		flow:        e.flow,
+		flow:        lb.Flow{Conn: e.flowHash},
 		At:          e.summary.built.Add(e.at - e.summary.clock),
 		summary:     e.summary,
 		choice:      lb.Choice{Action: e.do, Host: int(e.host)},

@@ -2,7 +2,9 @@ package choices
 
 import (
 	"fmt"
+	"time"
 
+	"github.com/carom-dpr/carom/internal/util/loadrule"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -27,13 +29,12 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	here := &seen[own]
 	switch c.choice.Action {
 	case lb.Redirect:
-		waitThere := 0.0
+		var waitThere time.Duration
 		if chosen >= 0 {
-			waitThere = seen[chosen].MeanWait
+			waitThere = seen[chosen].meanWait()
 		}
-		// This is the first condition of lb.Host.RoomBeforeSpillover, so no client spills over without it.
-		wasSlower := here.MeanWait > waitThere+c.chosenPrice.Seconds()/2
-		if c.chosenPrice == 0 || !wasSlower {
+		couldSpillOver := loadrule.IsSlower(here.meanWait(), waitThere, c.chosenPrice) || loadrule.IsNegligible(c.chosenPrice, waitThere)
+		if c.chosenPrice == 0 || !couldSpillOver {
 			return "" // The client has left for another reason, such as that this host was full.
 		}
 		if chosen < 0 {
@@ -52,6 +53,8 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	}
 	return ""
 }
+
+func (c *Candidate) meanWait() time.Duration { return time.Duration(c.MeanWait * float64(time.Second)) }
 
 // comparePrice gives the figures that decide whether a client spills over to a peer.
 func comparePrice(here, peer *Candidate) string {

@@ -11,7 +11,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -219,14 +218,6 @@ func TestLossIsNamedOnce(t *testing.T) {
 		for i, want := range tt.want {
 			require.Contains(t, lines[i], want, name)
 		}
-	}
-}
-
-func TestMoveBehindASourceFilterIsNoted(t *testing.T) {
-	for mode, isNoted := range map[dpr.ForwardingMode]bool{dpr.Tunnel: false, dpr.TunnelAndBack: true} {
-		var f findings
-		examineHost(&f, &status.Status{Settings: status.Settings{MovesAddrs: true}, Paths: map[string][]probe.PathStatus{"b": {{Mode: mode}}}})
-		require.Equal(t, isNoted, slices.ContainsFunc(f.list, func(f Finding) bool { return f.What == "takeover" }), mode)
 	}
 }
 

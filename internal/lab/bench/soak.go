@@ -178,7 +178,7 @@ func (s *soak) sendDuePackets(step, connections int) {
 		if stage < len(kind.packets) {
 			kind.write(&s.pkts[n], stage, c)
 			if kind.fromPeer {
-				s.pkts[n].Peer = s.peer
+				s.pkts[n].From = s.peer
 			}
 			n++
 		}

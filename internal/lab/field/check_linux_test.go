@@ -62,7 +62,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 		{
 			name: "auto-without-CAP_NET_RAW", only: userspace, // there is nothing to fall back to
 			arrange: func(h *host) { h.config["datapath"], h.prefix = "auto", "setpriv --bounding-set=-all,+net_admin" },
-			refusal: `lacks CAP_NET_RAW: run it as root, or with`,
+			refusal: `lacks CAP_NET_RAW: .*--cap-add=NET_RAW`,
 		},
 		{
 			name: "auto-without-BPF", only: userspace,

@@ -34,7 +34,7 @@ var actions = []action{
 		h.reload()
 	}},
 	{"add or remove a service", func(s *site, _ *host) {
-		const extra = "{name: extra, protocol: udp, port: 82}, "
+		const extra = "{name: extra, protocol: udp, port: 82, check: {program: [/bin/true]}}, "
 		for _, h := range s.hosts {
 			rest, hadIt := strings.CutPrefix(h.config["services"], "["+extra)
 			if hadIt {

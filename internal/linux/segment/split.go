@@ -106,12 +106,14 @@ func (s *Splitter) Next(dst []dpr.Packet) (n int, ok bool) {
 		hdr, payload := s.Segment(buf[dpr.Headroom:])
 		copy(buf[dpr.Headroom+len(hdr):], payload)
 		dst[n] = dpr.Packet{
-			Buf:     buf,
-			Off:     dpr.Headroom,
-			Len:     len(hdr) + len(payload),
-			Peer:    s.pkt.Peer,
-			Mode:    s.pkt.Mode,
-			Verdict: s.pkt.Verdict,
+			Buf:      buf,
+			Off:      dpr.Headroom,
+			Len:      len(hdr) + len(payload),
+			From:     s.pkt.From,
+			FromMode: s.pkt.FromMode,
+			Peer:     s.pkt.Peer,
+			Mode:     s.pkt.Mode,
+			Verdict:  s.pkt.Verdict,
 		}
 		n++
 	}

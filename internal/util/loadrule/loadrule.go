@@ -2,7 +2,10 @@
 // load notices must agree.
 package loadrule
 
-import "math"
+import (
+	"math"
+	"time"
+)
 
 // NoticeStep returns by how much a count must change before its host pushes it: half of its square root, but at
 // least 1, and from a count of four on at least 2. Counts fluctuate by about their square root, and at a busy host
@@ -36,3 +39,9 @@ func IsBehind(host, other Load) bool {
 
 // Idle returns the connections that do not wait.
 func (l Load) Idle() int64 { return l.Conns - l.Waiting }
+
+// IsNegligible reports whether the price of a detour does not matter beside the mean wait at its end.
+func IsNegligible(price, wait time.Duration) bool { return wait > 10*price }
+
+// IsSlower reports whether a host's mean wait is clearly longer than that of a peer with a price.
+func IsSlower(wait, peerWait, price time.Duration) bool { return wait > peerWait+price/2 }

@@ -8,6 +8,7 @@ package setting
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 )
@@ -54,4 +55,15 @@ func StripPackageNames(text string) string {
 		lines[i] = strings.Join(parts, ": ")
 	}
 	return strings.Join(lines, "\n")
+}
+
+// HowToGet says how this process can get capabilities that it lacks, such as "CAP_NET_ADMIN". Root lacks one only if a
+// container or a service manager has taken it away.
+func HowToGet(capabilities ...string) string {
+	names := strings.Join(capabilities, ", ")
+	if os.Geteuid() != 0 {
+		return "run as root or with " + names
+	}
+	flags := strings.ReplaceAll(strings.Join(capabilities, " "), "CAP_", "--cap-add=")
+	return fmt.Sprintf("give its container or service %s (Docker: %s)", names, flags)
 }

@@ -165,7 +165,7 @@ func (f *feeder) next() []dpr.Packet {
 // write makes the i-th packet of the batch.
 func (f *feeder) write(i int, fl *flow, dir direction, seq, ack uint32) {
 	n, t, p := f.network, &f.templates[dir], &f.pkts[i]
-	p.Buf, p.Off, p.Len, p.Peer = f.buffers[i].Buf, dpr.Headroom, f.size, 0
+	p.Buf, p.Off, p.Len = f.buffers[i].Buf, dpr.Headroom, f.size
 	b := (*[len(t.headers)]byte)(p.Buf[dpr.Headroom:])
 	*b = t.headers
 	tcp := (*[header.TCPLen]byte)(b[n.l4:])

@@ -1,0 +1,125 @@
+package node
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/callback"
+	"github.com/carom-dpr/carom/internal/util/once"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// A program's policy or Service.Load may block, as when it calls the node and so waits for a lock of its own caller. The
+// router goes on without a stuck Build or Load. Pick is on the packets' path, and can only be watched.
+
+// callbackLimit is how long a call may take that must not block.
+const callbackLimit = time.Second
+
+// buildPause is how long a Build that was stuck is not called. One that calls the node returns as soon as the router gives
+// up on it, and would hold up each round.
+const buildPause = 10 * time.Second
+
+// callbacks guards the functions that a program has given for one service, and has what its policy remembers.
+type callbacks struct {
+	service string
+	log     *slog.Logger
+	memory  sync.Map // lb.Snapshot.Memory
+	logged  once.Filter
+
+	builds, loads          callback.Guard
+	buildStuckAt           time.Time // guarded by the router's mu
+	picksBegun, picksEnded atomic.Uint64
+}
+
+// callbacksOf returns those of a service, which last as long as the service does.
+func (r *router) callbacksOf(service string) *callbacks {
+	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger})
+	return c.(*callbacks)
+}
+
+func (c *callbacks) logStuck(function, effect string) {
+	if c.logged.IsNew(function, time.Now()) {
+		c.log.Error(function+" does not return, so "+effect+": it must neither block nor call the node",
+			"event", "callback-stuck", "service", c.service)
+	}
+}
+
+// guardLoad returns a Service.Load that cannot hang, or nil for nil.
+func (c *callbacks) guardLoad(load func() int) func() int {
+	if load == nil {
+		return nil
+	}
+	last := 0
+	return func() int {
+		if n, err := callback.Within(&c.loads, callbackLimit, load); err == nil {
+			last = n
+		} else {
+			c.logStuck("Service.Load", "its count stands still")
+		}
+		return last
+	}
+}
+
+// guardPolicy returns a policy whose Build cannot hang, and whose picks are counted.
+func (c *callbacks) guardPolicy(policy lb.Policy) lb.Policy {
+	return lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
+		if time.Since(c.buildStuckAt) < buildPause {
+			return policies.Stay{}.Build(s)
+		}
+		picker, err := callback.Within(&c.builds, callbackLimit, func() lb.Picker { return policy.Build(s) })
+		switch {
+		case err != nil:
+			c.buildStuckAt = time.Now()
+			c.logStuck("the policy's Build", "this host serves its own clients")
+			return policies.Stay{}.Build(s)
+		case picker == nil:
+			return nil // The engine reports that.
+		}
+		return &watchedPicker{picker: picker, callbacks: c}
+	})
+}
+
+type watchedPicker struct {
+	picker lb.Picker
+	*callbacks
+}
+
+func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	p.picksBegun.Add(1)
+	defer p.picksEnded.Add(1)
+	return p.picker.Pick(f, now)
+}
+
+func (p *watchedPicker) LocalQuota() int {
+	if picker, hasQuota := p.picker.(lb.QuotaPicker); hasQuota {
+		return picker.LocalQuota()
+	}
+	return 0
+}
+
+// watchPicks logs a Pick that is stuck, and forgets the callbacks of removed services, until ctx is done. The loop cannot
+// do that, since it may be waiting for a lock which that Pick holds.
+func (r *router) watchPicks(ctx context.Context) error {
+	var begunBefore map[*callbacks]uint64
+	for cadence.Sleep(ctx, callbackLimit+cadence.Wait(time.Now(), callbackLimit)) {
+		begun := make(map[*callbacks]uint64)
+		for name, value := range r.callbacks.Range {
+			c := value.(*callbacks)
+			if c.picksEnded.Load() < begunBefore[c] {
+				c.logStuck("the policy's Pick", "the router forwards nothing")
+			}
+			begun[c] = c.picksBegun.Load()
+			if !slices.ContainsFunc(r.current.Load().Services, func(s Service) bool { return s.Name == name }) {
+				r.callbacks.Delete(name)
+			}
+		}
+		begunBefore = begun
+	}
+	return nil
+}
