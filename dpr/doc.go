@@ -52,7 +52,8 @@
 // client's half) and its use of connection counts are those of Bestavros,
 // Crovella, Liu and Martin, "Distributed Packet Rewriting and its Application to
 // Scalable Server Architectures" (1998), and Aversa and Bestavros, "Load Balancing
-// a Cluster of Web Servers using Distributed Packet Rewriting" (1999).
+// a Cluster of Web Servers using Distributed Packet Rewriting" (1999). It leaves out
+// their stateless variant, and tunnels in UDP where they use IP-in-IP.
 package dpr
 
 // A guide to the source

@@ -37,4 +37,10 @@
 //
 // Every cluster has a key, and every host that has the key may join. Reports and notices carry an HMAC-SHA256 tag.
 // A replayed datagram is refused as long as its sender is remembered, which is for an hour after its last report.
+//
+// # Source
+//
+// Periodic broadcasts of the load follow Aversa and Bestavros, "Load Balancing a Cluster of Web Servers using Distributed
+// Packet Rewriting" (1999). The package leaves out the choice of a host, which is a policy's, and blends no measures of
+// load into one number.
 package loadinfo

@@ -171,7 +171,8 @@ keys:
 
 # A folder in a BPF file system. With it, redirected connections continue while the router
 # restarts or is down. "" for none. A router that stops leaves its state there only if connections
-# need it. "carom remove" deletes that state, but no other files. Before you change the folder,
+# need it, or if new clients are to wait for the next router, as with persistence.
+# "carom remove" deletes that state, but no other files. Before you change the folder,
 # drain the host, because the next router does not look into the old folder.
 # The datapath in user space keeps its state in nftables, and does not use the folder. There, ""
 # makes a stop end the redirected connections; with any folder they pause for up to 27 s. (restart)

@@ -9,6 +9,9 @@
 // them late: a spare copy still serves, so delete it only when its space is needed.
 //
 // Like all of lb, the package uses neither network nor clock. Copying is up to the application.
+//
+// Early copies and late deletions follow Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
+// Servers" (ICDCS 1997). The package leaves out the migration of running streams, since a connection cannot move.
 package placement
 
 import (

@@ -18,4 +18,7 @@
 //
 // [SlowStart] wraps any of them. [Holders] is for clusters in which each host holds only a part of the
 // content. [Spillover] makes a policy of your own heed prices, and [IgnorePrice] makes any policy ignore them.
+//
+// Each policy names its source. [Geometric] follows Byers, Considine and Mitzenmacher, "Geometric Generalizations of the
+// Power of Two Choices" (SPAA 2004). It leaves out the lookups of a distributed hash table, since each host knows all others.
 package policies

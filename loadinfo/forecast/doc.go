@@ -13,12 +13,13 @@
 //
 // A forecast is the plain mean of two. One is a Gaussian process with daily and weekly
 // rhythms, and fluctuations of some hours to months, on a grid of cells (Wilson and
-// Nickisch, Kernel Interpolation for Scalable Structured Gaussian Processes, ICML 2015; in
-// constant memory: Yadav, Sheldon and Musco, Faster Kernel Interpolation for Gaussian
+// Nickisch, Kernel Interpolation for Scalable Structured Gaussian Processes (KISS-GP), ICML 2015;
+// in constant memory: Yadav, Sheldon and Musco, Faster Kernel Interpolation for Gaussian
 // Processes, AISTATS 2021). The other is Holt-Winters exponential smoothing. Equal weights
 // usually beat estimated ones (Smith and Wallis, A Simple Explanation of the Forecast
 // Combination Puzzle, 2009). The widths of the bands come from forecasts of the last two
-// weeks, each made from what was known the day before.
+// weeks, each made from what was known the day before. Time is the only input, so the package
+// leaves out the Kronecker structure by which KISS-GP handles several dimensions.
 //
 // Use a Series in one goroutine at a time. Models and forecasts are immutable, and any
 // number of goroutines may use them. Nothing here reads the clock, starts goroutines or

@@ -2,6 +2,10 @@
 // without them link neither Prometheus nor the page. The command's status, doctor, explain and drain work without it.
 //
 //	go http.ListenAndServe("127.0.0.1:6090", admin.Handler(n))
+//
+// The page's console can be used by head movements, after "A Customizable Camera-based Human Computer Interaction System
+// Allowing People With Disabilities Autonomous Hands Free Navigation of Multiple Computing Task". It leaves out the
+// control of other programs.
 package admin
 
 import (

@@ -4,6 +4,9 @@
 //
 // Both are static files that use the router's API at the same address. They load nothing
 // from elsewhere.
+//
+// The console follows "A Customizable Camera-based Human Computer Interaction System Allowing People With Disabilities
+// Autonomous Hands Free Navigation of Multiple Computing Task". It leaves out the control of other programs.
 package page
 
 import (

@@ -23,6 +23,8 @@ const (
 	cureByMove = "set move to a program that reroutes an address, or " + cureByDNS
 )
 
+var sharedAddr = Obstacle{Why: "an address that hosts share is never taken over"}
+
 // FindObstacle says whether a peer would take over all addresses of this host, if it were switched off now. It promises
 // a takeover only if the probes have shown that the network allows one. sameLink is cluster.Config.SameLink. All
 // fields of the status except NoStandby must have been filled in.
@@ -41,6 +43,8 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	switch {
 	case s.hasOnlyFloatingAddrs():
 		return Obstacle{Why: "another program, such as keepalived, has to move it"}
+	case len(self.Frontends) > 0 && !slices.ContainsFunc(self.Frontends, s.isUnshared):
+		return sharedAddr
 	case len(willing) == 0 && s.Settings.NoTakeover:
 		return Obstacle{"takeover is turned off", "turn it on, or " + cureByDNS}
 	case len(willing) == 0:
@@ -72,13 +76,12 @@ func (s *Status) findObstacleAt(a netip.Addr, standby *reports.Member, sameLink 
 	}
 	paths := s.Paths[standby.ID]
 	working := slices.IndexFunc(paths, func(p probe.PathStatus) bool { return p.OK && p.Frontend.Addr() == a })
-	isShared := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && slices.Contains(m.Frontends, a) })
 	// L2 probes go to the standby's node address, so they test only that network.
 	hasTriedL2 := s.Settings.ForwardingMode == dpr.NoPath && sameLink(owner, &reports.Member{Node: standby.Node})
 
 	switch {
-	case isShared:
-		return Obstacle{Why: "an address that hosts share is never taken over"}
+	case !s.isUnshared(a):
+		return sharedAddr
 	case !sameLink(owner, standby):
 		return Obstacle{"the peers are not on all of its networks", cureByMove}
 	case working < 0:
@@ -93,6 +96,11 @@ func (s *Status) findObstacleAt(a netip.Addr, standby *reports.Member, sameLink 
 		return Obstacle{"the network does not deliver packets by their MAC address", cureByMove}
 	}
 	return Obstacle{}
+}
+
+// isUnshared reports whether no peer has an address.
+func (s *Status) isUnshared(a netip.Addr) bool {
+	return !slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && slices.Contains(m.Frontends, a) })
 }
 
 // hasOnlyFloatingAddrs reports whether several hosts run, but only one of them has any address of the services.
