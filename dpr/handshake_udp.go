@@ -31,14 +31,3 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	r.binder.unbindFlow(&j, b)
 	return true
 }
-
-// refusalHash returns the hash under which a UDP flow's refusals are kept. The flows of a bound client share theirs, or a
-// client that repeats its datagram from another port would keep going to the host that refuses it.
-func (c *callState) refusalHash(j *job) uint64 {
-	if !c.balancer.isPersistent() {
-		return *j.hash
-	}
-	key := *j.key
-	key.ClientPort = 0
-	return c.engine.table.Hash(&key)
-}

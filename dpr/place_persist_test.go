@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"encoding/binary"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -265,6 +266,42 @@ func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestBoundClientHasOneSubstitute(t *testing.T) {
+	eachPersistentClient(t, small, func(t *testing.T, v *persistentClient) {
+		require.Equal(t, "h2", v.dial())
+		v.complete("h2", false)
+		require.Equal(t, "h2", v.dial())
+		if v.proto() == dpr.UDP {
+			require.Equal(t, dpr.Drop, v.fromPeer("h2", v.portUnreachable()).Verdict)
+		}
+
+		substitutes := map[string]bool{}
+		for _, preferred := range []string{"h3", "self", "h3", "self"} {
+			v.choose(preferred)
+			host := v.dial() // from another port
+			if v.proto() == dpr.TCP {
+				host = v.refuseAt("h2")
+			}
+			v.complete(host, false)
+			substitutes[host] = true
+		}
+		require.Len(t, substitutes, 1)
+		require.Subset(t, []string{"h3", "self"}, slices.Collect(maps.Keys(substitutes)))
+
+		v.advance(time.Minute)
+		require.Equal(t, "h2", v.dial(), "the client is still bound")
+	})
+}
+
+// portUnreachable returns the marked error with which a peer refuses the last datagram.
+func (v *persistentClient) portUnreachable() []byte {
+	datagram := dprtest.UDP(v.from, v.to, dprtest.Options{})
+	if v.to.Addr().Is6() {
+		return dprtest.ICMPError(v.to.Addr(), datagram, 1, 4, refusalWindow, 8)
+	}
+	return dprtest.ICMPError(v.to.Addr(), datagram, 3, 3, refusalWindow, 8)
 }
 
 func TestClientsMoveAtOnce(t *testing.T) {

@@ -81,7 +81,7 @@ func main() {
 	stack := must(capture.Open(capture.Config{TUN: must(tun.Adopt(w, nil)), Name: w.Name(), Services: services}))
 	log.Print("sharing the connections to port 80 with the peers, by least connections")
 	router := dpr.Router{Engine: engine, Stack: stack, Network: network}
-	if err := router.Run(ctx); err != nil {
+	if err = router.Run(ctx); err != nil {
 		log.Fatal(err)
 	}
 }

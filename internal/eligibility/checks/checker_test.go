@@ -187,7 +187,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 			}
 			if calls++; calls == 2 {
 				cancel()
-				<-time.After(time.Second)
+				<-time.After(100 * time.Millisecond)
 				ended = true
 			}
 			return nil
@@ -197,7 +197,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 			Report:   func(string, bool, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		}
 		c.Run(ctx)
-		require.True(t, ended, "Run waits for its checks")
+		require.True(t, ended, "Run waits for a check that heeds its context")
 		require.Regexp(t, `^.*WARN.*service=www err=refused\n.*INFO.*service=www\n$`, log.String())
 
 		ctx, cancel = context.WithTimeout(t.Context(), time.Second)

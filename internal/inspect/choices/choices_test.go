@@ -210,6 +210,25 @@ func TestQueuesAreExplained(t *testing.T) {
 	}
 }
 
+func TestCatchingUpIsExplained(t *testing.T) {
+	s := snapshotOf(80, 0)
+	s.Memory = new(sync.Map)
+	s.Hosts[0].Waiting = lb.GaugeOf(new(atomic.Int32))
+	s.Hosts[1].Waiting = lb.GaugeOf(new(atomic.Int32))
+	s.Hosts[1].Notice = new(lb.Notice)
+	s.Hosts[1].Notice.Store(2, 0)
+	made := new(Log)
+	picker := recordingInto(made, policies.LeastConnections{}).Build(s)
+	for conn := range uint64(10) {
+		if picker.Pick(lb.Flow{Conn: conn}, time.Duration(conn)*time.Second).Action == lb.Serve {
+			c := made.Index().byHash[conn]
+			require.Contains(t, c.Explain("h01").Text, "h02 had only 2 connections, but is catching up")
+			return
+		}
+	}
+	require.Fail(t, "the peer has got all clients")
+}
+
 func TestExclusionIsExplained(t *testing.T) {
 	made, seen := new(Log), snapshotOf(0, 1)
 	seen.Hosts[0].Flags |= lb.Unhealthy

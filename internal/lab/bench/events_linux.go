@@ -242,7 +242,6 @@ func reboot(seconds int) event {
 		name: fmt.Sprintf("reboot%d", seconds), description: fmt.Sprintf("the first host without power for %d s, its router 3 s after its kernel", seconds),
 		seconds: seconds + 15,
 		do: func(c *faultCluster) error {
-			c.expectBoot(0)
 			for _, step := range []func() error{
 				func() error { return c.powerOff(0) }, c.sleepFunc(seconds),
 				func() error { return c.powerOn(0) }, c.sleepFunc(3),

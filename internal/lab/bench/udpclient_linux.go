@@ -60,10 +60,8 @@ type udpClient struct {
 	lostAt   time.Time     // when the session's host or address went away, if at all
 	moveTime time.Duration // how long the client then had to send until a server replied
 
-	// These are for the limits that FAULTS.md states.
+	// This is for a limit that FAULTS.md states.
 	isCutOff bool // the session's host has been unreachable for its entry host
-	booting  byte // the name of the server on the host that was dialled, while that host boots
-	strayed  bool // that server has refused the session, which is another server's
 }
 
 // A udpSchedule tells UDP clients how far the measurement is.
@@ -155,7 +153,6 @@ func (u *udpClient) exchange(ctx context.Context, kind byte) (byte, error) {
 	u.request.Number++
 	began := time.Now()
 	for ctx.Err() == nil {
-		booting := u.bootingServer()     // now, since the boot may end while the reply is on its way
 		u.conn.Write(u.request.encode()) // a failure is like a lost datagram
 		reply, ok := u.awaitReply(time.Now().Add(repeatAfter))
 		if !ok {
@@ -163,10 +160,6 @@ func (u *udpClient) exchange(ctx context.Context, kind byte) (byte, error) {
 		}
 		if reply.Kind != udpRefused {
 			return reply.Server, nil
-		}
-		if reply.Server == booting && u.excuseStray(booting) { // the session must yet find its own server again
-			waitFor(ctx, time.After(repeatAfter))
-			continue
 		}
 		u.recordMove(began)
 		return 0, fmt.Errorf("%w by %q", errRefused, reply.Server)
@@ -214,37 +207,6 @@ func (u *udpClient) expectCutoff(isCutOff lossRule) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.isCutOff = isCutOff(u.server, u.frontend)
-}
-
-// expectBoot notes that a server is going to get the datagrams for a frontend, until its host's router has synced.
-func (u *udpClient) expectBoot(server byte, frontend netip.Addr) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.frontend == frontend {
-		u.booting = server
-	}
-}
-
-// endBoot notes that the booting host's router has synced.
-func (u *udpClient) endBoot() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	u.booting = 0
-}
-
-func (u *udpClient) bootingServer() byte {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.booting
-}
-
-// excuseStray reports whether the session that a booting host's server has refused is another server's, and notes that.
-func (u *udpClient) excuseStray(server byte) bool {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	isStray := server != u.server
-	u.strayed = u.strayed || isStray
-	return isStray
 }
 
 func (u *udpClient) isLossExpected() bool {

@@ -76,21 +76,9 @@ func (c *faultCluster) expectCutoff(isCutOff lossRule) {
 	}
 }
 
-// expectBoot notes that a host's own server will get the UDP sessions that dial the host, until its router has synced.
-func (c *faultCluster) expectBoot(host int) {
-	for _, u := range c.udpClients {
-		u.expectBoot(serverName(host), c.frontends[host])
-	}
-}
-
 // awaitSync waits until a host that has booted resets unknown connections, which it does once its router has synced.
-// From then on, its server must refuse no session of another.
 func (c *faultCluster) awaitSync(host int) error {
-	err := c.client.AwaitReset(netip.AddrPortFrom(c.frontends[host], bulkPort), recoveryLimit)
-	for _, u := range c.udpClients {
-		u.endBoot()
-	}
-	return err
+	return c.client.AwaitReset(netip.AddrPortFrom(c.frontends[host], bulkPort), recoveryLimit)
 }
 
 // finishUDPSessions waits until each session has ended its pause and proved that it lives, at most for limit.
@@ -136,7 +124,7 @@ func (f *faultResult) countUDPSessions(clients []*udpClient, removed bool) map[s
 		isLost := u.err != nil && !isExcused
 		wasMoved := u.isCutOff && errors.Is(u.err, errRefused) // no limit excuses a session that gets no reply at all
 		switch {
-		case isLost && wasMoved, !isLost && u.strayed:
+		case isLost && wasMoved:
 			f.UDPLimited++
 		case isLost:
 			f.UDPLost++

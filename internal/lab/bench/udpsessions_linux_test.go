@@ -144,31 +144,6 @@ func TestUDPPausesOutlastTheFinish(t *testing.T) {
 	})
 }
 
-func TestABootExcusesRefusalsOnlyWhileItLasts(t *testing.T) {
-	const bootEnd = 10 * time.Second
-	for refusedAt, want := range map[time.Duration]faultResult{
-		bootEnd / 2: {UDPSessions: 1, UDPLimited: 1},
-		bootEnd * 2: {UDPSessions: 1, UDPLost: 1},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			schedule := newUDPSchedule(0)
-			near, far := net.Pipe()
-			go serveByRoute(far, during(refusedAt, refusedAt+time.Second, '2'))
-			u := &udpClient{udpPattern: udpPatterns[0], conn: near}
-			require.NoError(t, u.open(t.Context()))
-			u.expectBoot('2', u.frontend)
-			u.start(t.Context(), schedule)
-			time.Sleep(bootEnd)
-			u.endBoot()
-			time.Sleep(testFinish)
-			finishUDPSessions([]*udpClient{u}, schedule, progressLimit, false)
-			var f faultResult
-			f.countUDPSessions([]*udpClient{u}, false)
-			require.Equal(t, want, f)
-		})
-	}
-}
-
 func TestADeadHostsUDPFlowsMustMoveWithinSeconds(t *testing.T) {
 	require.True(t, (&faultResult{UDPRedirected: 1, UDPMove: 4}).meetsTarget(true))
 	require.False(t, (&faultResult{UDPRedirected: 1, UDPMove: 9}).meetsTarget(true))

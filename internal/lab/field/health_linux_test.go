@@ -28,7 +28,15 @@ import (
 var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
 	{name: "drained-start", arrange: useBackup, play: restartBesideBackup},
-	{name: "primary-only", warns: []string{logtest.ServerDown}, arrange: checkByScript, play: serveOnlyPrimary},
+	{
+		name: "primary-only", warns: []string{logtest.ServerDown}, play: serveOnlyPrimary,
+		arrange: func(s *site) {
+			checkByScript(s)
+			for _, h := range s.hosts {
+				h.config["services"] = strings.Replace(h.config["services"], "{", "{balance_peers: yes, ", 1)
+			}
+		},
+	},
 	{name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, eligibility.NoReplies)},
 	{
 		name: "server-fails-fast-ipv6", warns: []string{"server-ejected"}, hosts: 2, manual: true,

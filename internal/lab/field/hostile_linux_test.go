@@ -54,7 +54,7 @@ var hostileSituations = []situation{
 		},
 	},
 	{
-		name: "forged-syns-move-no-client", noNAT: true, play: forgeForBoundClients,
+		name: "forged-syns-move-no-client", noNAT: true, warns: []string{"quic-unlisted"}, play: forgeForBoundClients,
 		arrange: func(s *site) {
 			s.addClients()
 			s.configureAll("services", "[{name: web, port: 80, policy: rr, persistence: 5m, "+bothFamilies+"}]")

@@ -293,6 +293,7 @@ func forgePacket(protocol uint8, from netip.AddrPort, to *host) []byte {
 func crowdWithLookups(s *site) {
 	h1 := s.host(1)
 	visitors := visitorsOf(h1, "udp")
+	s.awaitRedirectOf(visitors[0])
 	sessions := s.sessions(visitors, 80)
 	before := s.keepHosts(sessions, func() {})
 	if s.control {

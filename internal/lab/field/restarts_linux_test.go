@@ -37,7 +37,13 @@ var restartSituations = []situation{
 	{name: "drained-host-restarts", hosts: 2, play: restartWhileDrained},
 	{name: "wait-ends", hosts: 2, noNAT: true, arrange: useSessions, play: outlastTheWait},
 	{name: "nobody-waits", hosts: 2, noNAT: true, manual: true, arrange: useSessions, play: waitForNothing},
-	{name: "udp-service-comes-and-goes", noNAT: true, arrange: (*site).addClients, play: addAndRemoveGame},
+	{
+		name: "udp-service-comes-and-goes", noNAT: true, play: addAndRemoveGame,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("alias_prefixes", `[198.51.100.0/24, "2001:db8:1::/64"]`)
+		},
+	},
 	{
 		name: "udp-refused-by-peer", noNAT: true, warns: []string{logtest.ServerDown, "ejected"},
 		arrange: func(s *site) {
@@ -292,6 +298,15 @@ func waitForNothing(s *site) {
 	require.Equal(s.t, pristine, h1.describeKernel())
 }
 
+// awaitRedirectOf waits until a peer serves a new flow of one of h1's visitors.
+func (s *site) awaitRedirectOf(v visitor) {
+	await(s.t, "new flows are redirected", func() (string, bool) {
+		server, err := s.visit(v, 80)
+		require.NoError(s.t, err)
+		return server, s.control || server != "h1"
+	})
+}
+
 func addAndRemoveGame(s *site) {
 	h1 := s.host(1)
 	visitors := visitorsOf(h1, "udp")
@@ -301,11 +316,7 @@ func addAndRemoveGame(s *site) {
 		for _, h := range slices.Backward(s.hosts) {
 			h.reload()
 		}
-		await(s.t, "new flows are redirected", func() (string, bool) {
-			server, err := s.visit(visitors[0], 80)
-			require.NoError(s.t, err)
-			return server, s.control || server != "h1"
-		})
+		s.awaitRedirectOf(visitors[0])
 	})
 
 	// h1 goes on redirecting to h2 for a moment, since it does not hear that h2 has removed the service.
