@@ -12,6 +12,11 @@
 //
 // Use the package on all hosts of a service. It is experimental: it may change in any release.
 //
+// # Tests
+//
+// A wrapped service belongs to one node. With package nodetest, wrap a copy of the service for each host, put it into that
+// host's configuration, and pass this to its Reconfigure.
+//
 // # Long polls and streams
 //
 // Each request counts as work until its handler returns, except an upgrade, as to a WebSocket. So route long polls and
