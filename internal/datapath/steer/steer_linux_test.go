@@ -195,12 +195,15 @@ func TestSYNRate(t *testing.T) {
 func TestFailOpenOnRequest(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
-	r.setHeartbeats(t, setFresh, setAlive, setFailOpen)
-	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
 	s := defaultState()
 	for i := range s.Services {
 		s.Services[i].Name = "all"
 	}
+	s.NeedRouter = []string{"all"}
+	require.NoError(t, r.Apply(s))
+	r.setHeartbeats(t, setFresh, setAlive, setFailOpen)
+	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
+	s.NeedRouter = nil
 	require.NoError(t, r.Apply(s))
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, stack, r.client, r.syn(a)) })
 	query := func(a addrs, port uint16) []byte { return r.udp(at(a.client, port), at(a.own, 53), 0) }
@@ -750,8 +753,8 @@ func TestOpenNamesRemedy(t *testing.T) {
 		})
 	}
 	const admin, raw = unix.CAP_NET_ADMIN, unix.CAP_NET_RAW
-	require.ErrorContains(t, open(Config{Name: i.Name}, raw), "with CAP_NET_ADMIN")
-	require.ErrorContains(t, open(Config{Name: i.Name}, admin), "with CAP_NET_RAW")
+	require.ErrorContains(t, open(Config{Name: i.Name}, raw), "--cap-add=NET_ADMIN")
+	require.ErrorContains(t, open(Config{Name: i.Name}, admin), "--cap-add=NET_RAW")
 	require.ErrorContains(t, open(Config{Name: "eth0"}, admin, raw), "is no TUN")
 	require.ErrorContains(t, open(Config{Name: i.Name, Interfaces: []string{"eth1"}}, admin, raw), "tc qdisc add dev eth1 clsact")
 	require.NoError(t, open(Config{Name: i.Name, Interfaces: []string{"eth0", "eth9"}}, admin, raw))
