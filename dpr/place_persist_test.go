@@ -304,6 +304,22 @@ func (v *persistentClient) portUnreachable() []byte {
 	return dprtest.ICMPError(v.to.Addr(), datagram, 3, 3, refusalWindow, 8)
 }
 
+// A deploy has moved a client to h3, and then its entry host's router restarts. The client still has a flow at its old
+// host, and one peer has an old copy of the template.
+func TestOldFlowDoesNotBringAClientBack(t *testing.T) {
+	for _, ages := range [][]time.Duration{{time.Minute, time.Second}, {time.Second, time.Minute}} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.setCandidates(nil, func(c *choice.Constraints) { c.TemplatesUnsynced = true })
+		hostAtAge := map[time.Duration]uint32{time.Minute: 1, time.Second: 3}
+		for _, age := range ages {
+			v.RenewTemplate(dpr.TCP, dpr.FlowKey{Client: client, Frontend: vip}, "", v.now)
+			v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: hostAtAge[age], Idle: age}, v.now)
+		}
+		v.setCandidates(nil)
+		require.Equal(t, "h3", v.dial())
+	}
+}
+
 func TestClientsMoveAtOnce(t *testing.T) {
 	for port := range uint16(800) { // with some ports, the two handshakes collide
 		first := &persistentClient{newFixture(t, small), netip.AddrPortFrom(client.Addr(), port), vip}

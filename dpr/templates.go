@@ -176,9 +176,17 @@ func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	}
 	slot := e.templates.lock(key)
 	defer slot.Unlock()
+	used := e.millis(now)
+	if r.TemplatesUnsynced {
+		// The client may have moved since this flow began, and peers may have copies from before and after that. The
+		// later one must win, so the template is only kept from expiring.
+		used = e.millis(now.Add(-r.Persistence / 2))
+	}
 	if slot.entry != nil {
-		slot.touch(e.millis(now))
-	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.TemplatesUnsynced) {
+		if int32(used-slot.lastUse()) > 0 {
+			slot.touch(used)
+		}
+	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, used, r.TemplatesUnsynced) {
 		e.templates.markFull(e.clock(now))
 	}
 }
