@@ -136,3 +136,10 @@ func (e control) ListsAsDirect(name string, client netip.Addr) bool {
 		return s != nil && s.Name == name && s.currentBalancer().listsAsDirect(client)
 	})
 }
+
+// IsQUIC reports whether a service's flows are QUIC connections.
+func (e control) IsQUIC(name string) bool {
+	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
+		return s != nil && s.Name == name && s.currentBalancer().QUIC
+	})
+}

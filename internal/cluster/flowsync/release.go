@@ -18,12 +18,24 @@ type ReleaseRequest struct {
 	Frontends []netip.Addr `json:"frontends"`
 }
 
+// quicIdleTimeout is the silence after which browsers end a QUIC connection (RFC 9000, section 10.1). A router cannot see
+// any other end, since that is encrypted.
+const quicIdleTimeout = 30 * time.Second
+
 // Release returns the requested UDP flows that this host's server has never answered, and stops counting them.
-// The flows of direct clients stay.
+// The flows of direct clients stay. Silent QUIC connections stay, too, but no longer count, so that a drain can finish.
 func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseRequest) ([]Group, error) {
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, r.Frontends, r.Frontends)
+	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool { return serviceOf(&f, own.Services) != r.Service })
+	isQUIC := s.engine.Control().IsQUIC(r.Service)
+	for i := range flows {
+		if isQUIC && flows[i].ClientIdle >= quicIdleTimeout {
+			s.datapath.ReleaseFlow(flows[i].FlowKey)
+		}
+	}
+
 	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool {
-		return !f.Unreplied || serviceOf(&f, own.Services) != r.Service || s.engine.Control().ListsAsDirect(r.Service, f.Client.Addr())
+		return !f.Unreplied || s.engine.Control().ListsAsDirect(r.Service, f.Client.Addr())
 	})
 	for i := range flows {
 		s.datapath.ReleaseFlow(flows[i].FlowKey)

@@ -19,7 +19,32 @@ import (
 )
 
 // A client of ngtcp2 gets the same host by HTTP/3 as by TCP, whichever it uses first.
-func TestHTTP3SharesBindings(t *testing.T) {
+func TestHTTP3SharesBindings(t *testing.T) { runWithHTTP3(t, changeProtocols) }
+
+// No router sees a QUIC connection end, and its flow stays for minutes.
+func TestDrainOutlastsClosedQUIC(t *testing.T) {
+	runWithHTTP3(t, func(s *site) {
+		for _, h := range s.hosts {
+			h.startHTTP3()
+		}
+		s.configureAll("services", "[{name: web, port: 80}, {name: h3, protocol: quic, port: 80, policy: rr}]")
+		s.startRouters()
+		var servers []string
+		for client := range 10 {
+			servers = append(servers, s.askByHTTP3(client))
+		}
+		if s.control {
+			return
+		}
+		require.Contains(s.t, servers, "h2")
+		s.host(2).drain()
+		time.Sleep(25 * time.Second)
+		out, status := s.host(2).carom("drain", "--wait", "--timeout=25s")
+		require.Zero(s.t, status, out)
+	})
+}
+
+func runWithHTTP3(t *testing.T, play func(*site)) {
 	lab.Require(t)
 	for _, program := range []string{"gtlsclient", "gtlsserver", "openssl"} {
 		skip.Without(t, program)
@@ -33,7 +58,7 @@ func TestHTTP3SharesBindings(t *testing.T) {
 				h.listen = ""
 			}
 		},
-		play: changeProtocols,
+		play: play,
 	}.run(t)
 }
 
