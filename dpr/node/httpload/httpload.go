@@ -22,9 +22,8 @@
 // Each request counts as work until its handler returns, except an upgrade, as to a WebSocket. So route long polls and
 // event streams around the wrapper:
 //
-//	outer := http.NewServeMux()
-//	outer.Handle("/events", events)
-//	outer.Handle("/", httpload.Wrap(&web, mux))
+//	http.Handle("/events", events)
+//	http.Handle("/", httpload.Wrap(&web, mux))
 package httpload
 
 import (

@@ -33,8 +33,8 @@ const (
 
 // In these situations an operator restarts a router or a server, or changes the services.
 var restartSituations = []situation{
-	{name: "bound-clients-wait", noNAT: true, arrange: useSessions, play: restartWithBoundClients},
-	{name: "drained-host-restarts", hosts: 2, play: restartWhileDrained},
+	{name: "bound-clients-wait", heavy: true, noNAT: true, arrange: useSessions, play: restartWithBoundClients},
+	{name: "drained-host-restarts", heavy: true, hosts: 2, play: restartWhileDrained},
 	{name: "wait-ends", hosts: 2, noNAT: true, arrange: useSessions, play: outlastTheWait},
 	{name: "nobody-waits", hosts: 2, noNAT: true, manual: true, arrange: useSessions, play: waitForNothing},
 	{

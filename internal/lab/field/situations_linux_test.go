@@ -28,7 +28,7 @@ type situation struct {
 	only    string      // the datapath, if the situation is about one; the default is both
 	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
 	manual  bool        // play starts the routers
-	heavy   bool        // it keeps the processors busy, so it runs alone
+	heavy   bool        // it keeps the processors busy, or needs them in time, so it runs alone
 	warns   []string    // parts of the warnings that routers may log; any other fails the test
 	arrange func(*site) // prepares machines and configurations, before servers and routers start
 	play    func(*site) // what happens then; by default the client holds 30 connections to h1

@@ -105,8 +105,8 @@ func TestGuardHoldsDatagrams(t *testing.T) {
 	awaitName(t, dial(a.Host), "a")
 	held := dial(w.client)
 	require.Empty(t, queryName(held))
-	guarded := time.Now()
 	a.open(t, cfg)
+	opened := time.Now()
 	awaitName(t, held, "a")
-	require.Less(t, time.Since(guarded), 12*time.Second, "the guard has ended only by its limit")
+	require.Less(t, time.Since(opened), 10*time.Second, "the guard has ended only by its limit")
 }

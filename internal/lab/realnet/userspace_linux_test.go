@@ -3,12 +3,12 @@ package realnet
 import (
 	"errors"
 	"net/netip"
+	"os"
 	"testing"
 	"time"
 
 	"github.com/songgao/water"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
@@ -103,7 +103,7 @@ func TestMixedCluster(t *testing.T) {
 					c.upload(t, size)
 					eventually(t, "long datagrams", func() bool { return echoes(t, client, netip.AddrPortFrom(addr, onHost.datagram), 4000) })
 				}
-				requireRefused(t, w.client, netip.AddrPortFrom(addr, closedPort))
+				requireRedispatch(t, w.client, netip.AddrPortFrom(addr, closedPort))
 			}
 		})
 	}
@@ -112,20 +112,20 @@ func TestMixedCluster(t *testing.T) {
 // closedPort is a UDP service's, on which the serving host has no socket.
 const closedPort = 5002
 
-// requireRefused requires that a client gets ICMP's "port unreachable" for a datagram.
-func requireRefused(t *testing.T, client *lab.Host, to netip.AddrPort) {
+// requireRedispatch requires that a client gets an answer if it repeats its datagram, and no "port unreachable".
+func requireRedispatch(t *testing.T, client *lab.Host, to netip.AddrPort) {
 	t.Helper()
-	eventually(t, "the port is unreachable", func() bool {
-		c, err := client.DialContext(t.Context(), "udp", to.String())
-		if err != nil {
-			return false
-		}
-		defer c.Close()
+	c, err := client.DialContext(t.Context(), "udp", to.String())
+	require.NoError(t, err)
+	defer c.Close()
+	eventually(t, "the client gets an answer or an error", func() bool {
 		_ = c.SetDeadline(time.Now().Add(limit / 100))
-		_, _ = c.Write([]byte("?"))
-		_, err = c.Read(make([]byte, 1))
-		return errors.Is(err, unix.ECONNREFUSED)
+		if _, err = c.Write([]byte("?")); err == nil {
+			_, err = c.Read(make([]byte, 1))
+		}
+		return !errors.Is(err, os.ErrDeadlineExceeded)
 	})
+	require.NoError(t, err)
 }
 
 // countReceived returns how many bytes the host's interface has received.

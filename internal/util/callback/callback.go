@@ -32,12 +32,12 @@ func Call[T any](ctx context.Context, g *Guard, limit time.Duration, f func() T)
 	catching, cancel := panics.WithCancel(context.Background())
 	defer cancel(nil)
 	returned := make(chan struct{})
-	go func() {
+	new(panics.Group).Go(catching, func() { // Nobody waits for the group, since f may never return.
 		defer close(returned)
 		defer g.isBusy.Store(false)
-		defer panics.Recover(catching)
+		defer panics.Recover(catching) // The caller must find the panic when it wakes up.
 		result = f()
-	}()
+	})
 	if !await(ctx, returned, limit) {
 		return none, ErrStuck
 	}
