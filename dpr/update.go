@@ -102,7 +102,10 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if problem != nil && areFirstPeers {
 		return errors.Join(problem, e.applyOffers(before, own)) // That removes only peers which have no flows yet.
 	}
-	e.logProblem(cmp.Or(problem, checkWeights(service, hosts.Hosts)), now)
+	isReachedPeer := func(h lb.Host) bool { return isAvailablePeer(h) && !r.isUnreached(h.ID) }
+	if r.deviceErr != nil || slices.ContainsFunc(hosts.Hosts, isReachedPeer) { // An unreached peer has its own line in the log.
+		e.logProblem(cmp.Or(problem, checkWeights(service, hosts.Hosts)), now)
+	}
 
 	if maps.Equal(modesBefore, r.modes) { // New modes concern the policies of all services.
 		offers = map[string]offer{service: offers[service]}
