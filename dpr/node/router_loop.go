@@ -514,10 +514,12 @@ func (l *loop) endGuard(out *cluster.Output) {
 	}
 	// The machine holds the packets to a frontend until the sync is over.
 	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
-	if slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+	isSyncing := slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld)
+	hasJoinedAlone := !l.view.Load().joining && len(out.Peers) == 0 && len(out.Verifying) == 0
+	if isSyncing && !hasJoinedAlone {
 		return
 	}
-	// A host that hears no peer stops holding packets, too. But its switch port may only be late, so it keeps the
+	// A host that hears no peer holds no more datagrams. But its switch port may only be late, so it keeps the
 	// guard for TCP, which delays no client, and ends by itself at its time limit.
 	next := guardsOnlyTCP
 	if len(listAlive(out)) > 0 {

@@ -108,5 +108,5 @@ func TestGuardHoldsDatagrams(t *testing.T) {
 	a.open(t, cfg)
 	opened := time.Now()
 	awaitName(t, held, "a")
-	require.Less(t, time.Since(opened), 10*time.Second, "the guard has ended only by its limit")
+	require.Less(t, time.Since(opened), 9*time.Second, "the guard has outlasted the router's joining")
 }
