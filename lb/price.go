@@ -28,12 +28,13 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 	}
 	price := peer.Price - h.Price
 	load := h.presentLoad()
-	untilRelief := min(loadrule.RoomBeforeRelief(load, peer.presentLoad()), math.MaxInt32)
+	peerLoad := peer.presentLoad()
 
 	// Long means hide a queue, since a wait counts for less than 3 s, and long polls count, too. But beside such waits
-	// the price is small, so the peer relieves the host as a near one would.
+	// the price is small, so the peer relieves the host as a near one would. A lull there is not worth a detour.
 	if loadrule.IsNegligible(price, peer.MeanWait) {
-		return int(untilRelief)
+		peerLoad.Waiting = max(peerLoad.Waiting, peer.arrivalsIn(peer.MeanWait))
+		return int(min(loadrule.RoomBeforeRelief(load, peerLoad), math.MaxInt32))
 	}
 
 	// A burst makes a queue that may be gone at once. So spillover begins only when the host has proved to be slower.
@@ -45,6 +46,7 @@ func (h *Host) RoomBeforeSpillover(peer *Host) int {
 	expected := h.arrivalsIn(peer.MeanWait)
 	tolerable := max(loadrule.QueueLimit(expected), expected+h.arrivalsIn(price))
 	untilWorthwhile := tolerable + 1 - load.Waiting
+	untilRelief := loadrule.RoomBeforeRelief(load, peerLoad)
 	return int(min(max(untilWorthwhile, untilRelief), math.MaxInt32))
 }
 
