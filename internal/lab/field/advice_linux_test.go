@@ -67,14 +67,13 @@ func (l layout) switchOff(s *site, moves bool) {
 	s.closeHeld(func(c *connection) bool { return !c.isRedirected() })
 
 	isTakenOver := l.arpSuffices || moves
-	mayStop := isTakenOver && !l.filters                                   // behind a filter, the replies need h1
 	await(t, "the commands give the right advice", func() (string, bool) { // the probes may still be looking for the best mode
 		drained, status := h1.carom("drain", "--wait", "--timeout", "30s")
 		require.Zero(t, status, drained)
 		shown, _ := h1.carom("status")
 		examined, _ := h1.carom("doctor")
-		return drained + shown + examined, strings.Contains(drained, "may be stopped") == mayStop &&
-			strings.Contains(shown, "may be switched off") == mayStop &&
+		return drained + shown + examined, strings.Contains(drained, "may be stopped") == isTakenOver &&
+			strings.Contains(shown, "may be switched off") == isTakenOver &&
 			strings.Contains(examined, "no peer can take over") != isTakenOver
 	})
 
@@ -84,7 +83,7 @@ func (l layout) switchOff(s *site, moves bool) {
 	if moves {
 		l.moveAddressOf(s, h1)
 	}
-	if mayStop {
+	if isTakenOver {
 		s.exchangeOnAll()
 		return
 	}
