@@ -13,6 +13,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
@@ -244,7 +246,12 @@ func TestFullTableStopsRedirects(t *testing.T) {
 		direct = append(direct, mustDial(t, w.client, b.at(port)))
 	}
 	a.awaitWhy(t, "b", a.at(port), "NAT table is full")
-	a.node.Drain(0) // returns when the engine acts on all that Status has shown
+	// The paths show a report at once. An exclusion shows only when the engine heeds it.
+	eventually(t, "b is excluded", func() bool {
+		return slices.ContainsFunc(a.node.Control().Status().Exclusions, func(x checks.Exclusion) bool {
+			return x.Reason == string(eligibility.TableFull)
+		})
+	})
 	require.NotContains(t, w.countByServer(t, a.at(port)), "b")
 	require.Equal(t, 1, strings.Count(log.String(), "event=table-full"), log.String())
 
