@@ -37,11 +37,6 @@ import (
 // Package cluster tests the decisions. These tests show that the loop carries them out: they run it on a fake
 // clock, with a kernel that records what it is told.
 
-var (
-	onLink   = netip.MustParsePrefix("192.0.2.0/24")
-	peerAddr = netip.MustParseAddr("192.0.2.2")
-)
-
 // A fixture is the kernel, the network and the log of host a, and its only peer b, which the test plays.
 type fixture struct {
 	datapathtest.Idle

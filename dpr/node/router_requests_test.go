@@ -17,6 +17,11 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
+var (
+	onLink   = netip.MustParsePrefix("192.0.2.0/24")
+	peerAddr = netip.MustParseAddr("192.0.2.2")
+)
+
 // newRespondingPeer returns a node "b" whose control channel responds to a, which runs on the given stub.
 func newRespondingPeer(t *testing.T, a *router, under *stub) (*router, *stub) {
 	cfg, l := smallConfig(), dprtest.Listen(netip.AddrPortFrom(peerAddr, 6080))
