@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/inspect"
-	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
@@ -77,7 +76,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		} else if err != nil {
 			return err
 		}
-		if err := daemon.SaveDrain(socket, status.Drain{}); err != nil {
+		if err := daemon.RemoveState(socket); err != nil {
 			return err
 		}
 		if left.Connections > 0 {

@@ -75,7 +75,7 @@ func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slo
 	s.Resources = newResources()
 	s.NoSocket = true
 	r.policies = r.keepPolicies(s)
-	s.TemplateFile = s.Socket + ".templates" // like a drain, they outlive the router but no reboot
+	s.TemplateFile = templateFile(s.Socket)
 	s.BeforeAttach = func() error { return r.listeners.open(s, nil) }
 	if s.Transport != nil {
 		s.Transport = reports.Opener(r.listeners.newGossip)
@@ -97,7 +97,7 @@ func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slo
 	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
 	extras.Forecast = r.forecaster.view
 	extras.PageURL = r.pageURL
-	extras.SaveDrain = func(d status.Drain) error { return SaveDrain(s.Socket, d) }
+	extras.SaveDrain = func(d status.Drain) error { return saveDrain(s.Socket, d) }
 	if r.dns != nil {
 		extras.DNSName = s.DNS.Name
 		r.registry.MustRegister(dnsCollector(r.dns.Stats))

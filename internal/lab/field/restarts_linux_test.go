@@ -288,12 +288,18 @@ func waitForNothing(s *site) {
 	require.Equal(s.t, pristine, h1.describeKernel())
 
 	s.startRouters()
+	_, err := s.visit(visitor{kind: kind{"tcp", h1.Addr4()}}, 80)
+	require.NoError(s.t, err)
+	time.Sleep(settleTime)
 	h1.stopRouter(unix.SIGTERM)
 	require.NotEqual(s.t, pristine, h1.describeKernel(), "the persistent services wait")
 	s.requireServedAtOnce(h1, ordinaryPort, "an ordinary service")
 
+	bindings := h1.config["socket"] + ".templates"
+	require.FileExists(s.t, bindings)
 	out, status := h1.carom("remove")
 	require.Zero(s.t, status, out)
+	require.NoFileExists(s.t, bindings)
 	s.requireServedAtOnce(h1, 80, "after carom remove")
 	require.Equal(s.t, pristine, h1.describeKernel())
 }

@@ -13,13 +13,25 @@ import (
 // a reboot ends it.
 func drainFile(socket string) string { return socket + ".drain" }
 
-// SaveDrain keeps a drain for the next router with this socket. The zero Drain removes the file.
-func SaveDrain(socket string, what status.Drain) error {
+// templateFile returns where the bindings of persistent clients outlive the router, in the same way.
+func templateFile(socket string) string { return socket + ".templates" }
+
+// saveDrain keeps a drain for the next router with this socket. The zero Drain removes the file.
+func saveDrain(socket string, what status.Drain) error {
 	if what != (status.Drain{}) {
 		text, _ := json.Marshal(what) // booleans cannot fail
 		return os.WriteFile(drainFile(socket), text, 0o644)
 	}
-	if err := os.Remove(drainFile(socket)); !errors.Is(err, fs.ErrNotExist) {
+	return removeIfPresent(drainFile(socket))
+}
+
+// RemoveState removes the files that a router with this socket has left for the next one.
+func RemoveState(socket string) error {
+	return errors.Join(removeIfPresent(drainFile(socket)), removeIfPresent(templateFile(socket)))
+}
+
+func removeIfPresent(file string) error {
+	if err := os.Remove(file); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	return nil
