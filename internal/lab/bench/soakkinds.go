@@ -64,7 +64,9 @@ func connectionOf(client netip.AddrPort) int {
 
 // write writes the connection's packet for this stage into p.
 func (k *soakKind) write(p *dpr.Packet, stage, connection int) {
-	p.Off, p.From, p.GSO = dpr.Headroom, 0, dpr.GSO{}
+	p.Off = dpr.Headroom
+	p.From = 0
+	p.GSO = dpr.GSO{}
 	p.Len = copy(p.Buf[p.Off:], k.packets[stage])
 	b := p.Bytes()
 	binary.BigEndian.PutUint32(b[12:], 10<<24|uint32(connection)&0xffffff)

@@ -49,6 +49,16 @@ func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why 
 	})
 }
 
+// awaitExclusion returns when the host's engine heeds a reason. The paths of its status show that earlier.
+func (h *host) awaitExclusion(t *testing.T, reason eligibility.Reason) {
+	t.Helper()
+	eventually(t, "a peer is excluded", func() bool {
+		return slices.ContainsFunc(h.node.Control().Status().Exclusions, func(x checks.Exclusion) bool {
+			return x.Reason == string(reason)
+		})
+	})
+}
+
 // countByServer makes some connections to a frontend, all of which must work, and counts them by serving host.
 func (w *world) countByServer(t *testing.T, frontend netip.AddrPort) map[string]int {
 	t.Helper()
@@ -191,7 +201,7 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 
 		restore := b.removeAddr(t, b.second().Addr())
 		a.awaitWhy(t, "b", a.second(), "no address that corresponds")
-		a.node.Drain(0) // returns when the engine acts on all that Status has shown
+		a.awaitExclusion(t, eligibility.NoCounterpart)
 		require.NotContains(t, w.countByServer(t, a.second()), "b")
 		unharmed = append(unharmed, servedBy(t, w.client, a.at(port), "b"), mustDial(t, w.client, a.second()))
 
@@ -246,12 +256,7 @@ func TestFullTableStopsRedirects(t *testing.T) {
 		direct = append(direct, mustDial(t, w.client, b.at(port)))
 	}
 	a.awaitWhy(t, "b", a.at(port), "NAT table is full")
-	// The paths show a report at once. An exclusion shows only when the engine heeds it.
-	eventually(t, "b is excluded", func() bool {
-		return slices.ContainsFunc(a.node.Control().Status().Exclusions, func(x checks.Exclusion) bool {
-			return x.Reason == string(eligibility.TableFull)
-		})
-	})
+	a.awaitExclusion(t, eligibility.TableFull)
 	require.NotContains(t, w.countByServer(t, a.at(port)), "b")
 	require.Equal(t, 1, strings.Count(log.String(), "event=table-full"), log.String())
 

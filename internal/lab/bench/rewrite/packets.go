@@ -165,7 +165,9 @@ func (f *feeder) next() []dpr.Packet {
 // write makes the i-th packet of the batch.
 func (f *feeder) write(i int, fl *flow, dir direction, seq, ack uint32) {
 	n, t, p := f.network, &f.templates[dir], &f.pkts[i]
-	p.Buf, p.Off, p.Len = f.buffers[i].Buf, dpr.Headroom, f.size
+	p.Buf = f.buffers[i].Buf
+	p.Off = dpr.Headroom
+	p.Len = f.size
 	b := (*[len(t.headers)]byte)(p.Buf[dpr.Headroom:])
 	*b = t.headers
 	tcp := (*[header.TCPLen]byte)(b[n.l4:])
