@@ -1,6 +1,8 @@
 package dpr
 
 import (
+	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,6 +48,16 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	placingFor := e.firstPlacement.age(e.clock(now))
 	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, placingFor) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
+}
+
+// HoldDatagrams replaces the list of frontends at which the datagrams of unknown flows are dropped, since AddFlow may
+// yet bring their sessions. The engine keeps the list, which must not be changed.
+func (e control) HoldDatagrams(frontends []netip.Addr) { e.datagramHolds.Store(&frontends) }
+
+// holdsDatagramsAt reports whether HoldDatagrams has named a frontend.
+func (e *Engine) holdsDatagramsAt(frontend netip.Addr) bool {
+	held := e.datagramHolds.Load()
+	return held != nil && slices.Contains(*held, frontend)
 }
 
 // hasRoomToSpare reports whether more than an eighth of the table is left for new flows, without evicting an open one.

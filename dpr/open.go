@@ -89,7 +89,7 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	hasSessionHere := !j.service.isFailing(o.view, ThisHost) && o.engine.store.hasReplied(o.binder, j)
 	at := placement{peer: ThisHost}
 	if !hasSessionHere {
-		at = o.placeDatagram(p, j)
+		at = o.placer.placeFlow(p, j)
 	}
 	if !at.hasHost() {
 		o.turnAway(p, j, at.outcome)
@@ -109,17 +109,6 @@ func (o *opener) openUDP(p *Packet, j *job) {
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
 		udpFlow{entry}.set(udpIDLen, j.idLen)
 	}
-}
-
-// placeDatagram decides about a UDP flow that is new, or that a peer has just refused.
-func (o *opener) placeDatagram(p *Packet, j *job) placement {
-	if refused := o.engine.refusals.find(o.refusalHash(j), o.now); refused.count > 0 {
-		if peer, found := o.placer.placeAgain(j, refused.hosts(), preferThisHost); found {
-			o.placer.proposeHost(j, peer)
-			return placement{peer: peer}
-		}
-	}
-	return o.placer.placeFlow(p, j)
 }
 
 // turnAway gives a packet its verdict if its flow has no host.

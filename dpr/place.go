@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -62,15 +63,37 @@ func (pl placer) placeFlow(p *Packet, j *job) placement {
 
 // placeBalanced decides about a new flow whose client means no particular host.
 func (pl placer) placeBalanced(p *Packet, j *job) placement {
-	if pl.balancer.QUIC {
-		if host, found := pl.followQUIC(p, j); found {
-			return placement{peer: host}
+	if j.hdr.Proto == header.ProtoUDP {
+		if at, found := pl.followSession(p, j); found {
+			return at
 		}
 	}
 	if pl.balancer.isPersistent() {
 		return pl.placePersistent(j)
 	}
 	return pl.placeByLoad(j)
+}
+
+// followSession decides about a UDP flow that has no entry, but need not be new. A peer may have yet to list it, it may
+// continue a QUIC connection, or a peer may just have refused it.
+func (pl placer) followSession(p *Packet, j *job) (at placement, found bool) {
+	if pl.engine.holdsDatagramsAt(pl.view.addrs[j.key.Addr]) {
+		return placement{outcome: delayed}, true
+	}
+	refused := pl.engine.refusals.find(pl.refusalHash(j), pl.now)
+	if pl.balancer.QUIC {
+		if host, continues := pl.followQUIC(p, j); continues && !slices.Contains(refused.hosts(), host) {
+			return placement{peer: host}, true
+		}
+	}
+	if refused.count == 0 {
+		return at, false
+	}
+	at.peer, found = pl.placeAgain(j, refused.hosts(), preferThisHost)
+	if found {
+		pl.proposeHost(j, at.peer)
+	}
+	return at, found
 }
 
 // maxTries is how many hosts get a SYN, like HAProxy's three retries.

@@ -87,6 +87,11 @@ func TestQUICConnectionsAreFollowed(t *testing.T) {
 			}
 			require.Equal(b.t, flowcount.Usage{Used: 1024, Limit: 1024}, b.Usage()[flowcount.QUICIDs])
 		}, 3, known, "h2"},
+		"after another host's refusal": {func(b *fixture) {
+			from := netip.MustParseAddrPort("192.0.2.2:1")
+			refusal := (&persistentClient{from: from, to: dns}).portUnreachable()
+			require.Equal(b.t, dpr.Drop, b.fromPeer("h3", refusal).Verdict)
+		}, 2, known, "h2"},
 		"a server that has failed": {func(b *fixture) {
 			b.setCandidates(map[string]string{"h2": "unhealthy"}, withQUIC, func(c *choice.Constraints) { c.Failing = []string{"h2"} })
 		}, 1, known, "self"},

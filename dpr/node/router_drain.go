@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
@@ -80,6 +79,10 @@ func (l *loop) moveUnreplied(now time.Time) {
 	}
 }
 
+// unservedWindow is for how long after a reload the peers are asked about the services that it has removed. Those get no
+// new flows, so one response is enough, and the other requests allow for failures.
+const unservedWindow = 4 * releaseInterval
+
 // moveUnserved takes from the peers the UDP flows that they do not serve. A peer can have such flows if it has removed
 // their service or port before this host has heard of that.
 func (l *loop) moveUnserved(now time.Time) {
@@ -89,7 +92,7 @@ func (l *loop) moveUnserved(now time.Time) {
 	l.moveUnservedAt = now.Add(releaseInterval)
 	current := l.current.Load()
 	services := current.Services
-	if now.Sub(current.reconfiguredAt) < choice.MaxRestartTime { // Later, former services have got no new flows.
+	if now.Sub(current.reconfiguredAt) < unservedWindow {
 		services = slices.Concat(services, current.formerServices)
 	}
 	for i, s := range services {

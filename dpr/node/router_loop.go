@@ -428,15 +428,20 @@ func (r *router) listWanted(members []reports.Member) (wanted []cluster.Request)
 // listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
 // host until then, and new flows may wait for the hosts in view.awaited.
 func (r *router) listAwaited(v *view) (ids []string) {
-	services := r.current.Load().Services
 	for i := range v.cluster.Peers {
 		id := v.cluster.Peers[i].ID
-		hasUDPFlows := func(s Service) bool { return s.Proto == dpr.UDP && r.engine.Control().OpenFlows(id, s.Name) > 0 }
-		if slices.Contains(v.awaited, id) || slices.ContainsFunc(services, hasUDPFlows) {
+		if slices.Contains(v.awaited, id) || r.hasUDPFlowsAt(id) {
 			ids = append(ids, id)
 		}
 	}
 	return ids
+}
+
+// hasUDPFlowsAt reports whether this host redirects UDP flows to a peer.
+func (r *router) hasUDPFlowsAt(peer string) bool {
+	return slices.ContainsFunc(r.current.Load().Services, func(s Service) bool {
+		return s.Proto == dpr.UDP && r.engine.Control().OpenFlows(peer, s.Name) > 0
+	})
 }
 
 // findDistances says by ID whether a member is far, and until when it cannot be.

@@ -121,6 +121,14 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
+
+	// After this response, the caller may attract what this host redirects to those owners, and its server would begin new
+	// sessions. These would be lost in turn when this host's own pings come to their verdict. So the flows move now, and once.
+	for _, owner := range out.TakenOver(request.Records, now) {
+		if r.hasUDPFlowsAt(owner) {
+			r.flows.MoveAll(owner)
+		}
+	}
 	return response, err
 }
 

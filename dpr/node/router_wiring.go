@@ -61,6 +61,7 @@ type wiring struct {
 // apply makes all components match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
 // refuses new services, the old ones remain the applied ones. After any error, the next call tries again.
 func (w *wiring) apply(s *setup, v *view) error {
+	w.engine.Control().HoldDatagrams(v.cluster.HoldDatagrams)
 	services := withTakeovers(s.endpoints(), v.cluster)
 	w.refused = nil
 	if reflect.DeepEqual(services, w.applied.Services) {

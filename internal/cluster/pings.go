@@ -24,6 +24,7 @@ const (
 func (m *Machine) pingLate(awaited []string) {
 	var urgent, lazy []*peer
 	underWay := 0
+	areAllAwaited := m.anyPeer(m.mayHoldDatagrams) // Any late peer may have sessions at those addresses.
 	for _, p := range m.peers {
 		sent := p.calls[Ping].sent
 		if !sent.IsZero() && m.since(sent) <= m.periods(pausePeriods) { // after that its result is probably lost
@@ -32,7 +33,7 @@ func (m *Machine) pingLate(awaited []string) {
 		if !p.isMissing() {
 			continue
 		}
-		due, isUrgent := m.nextPing(p, slices.Contains(awaited, p.ID))
+		due, isUrgent := m.nextPing(p, areAllAwaited || slices.Contains(awaited, p.ID))
 		switch {
 		case due.After(m.now):
 			m.wakeAt(due)

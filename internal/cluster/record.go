@@ -31,10 +31,10 @@ type Record struct {
 	// is by now.
 	DeclaredDead bool          `json:"declared_dead,omitzero"`
 	SinceDead    time.Duration `json:"since_dead,omitzero"`
-	// HasStandby and TakenOver matter only to the next router. TakenOver lists the addresses that this host has
-	// taken over.
-	HasStandby bool         `json:"has_standby,omitzero"`
-	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
+	// HasStandby is that of Peer, and matters only to the next router.
+	HasStandby bool `json:"has_standby,omitzero"`
+	// TakenOver lists the addresses that the record's author has taken over, or is about to.
+	TakenOver []netip.Addr `json:"taken_over,omitempty"`
 	// Far says that the host is at another site. Only the next router heeds it, which cannot measure that during a cut.
 	Far bool `json:"far,omitzero"`
 	// NearUntil is until when probes have ruled that out. It is for the next router, too.
@@ -92,6 +92,23 @@ func (o *Output) Hears(records []Record, now time.Time) map[string]bool {
 		hears[p.ID] = hasLaterReport && isRecent
 	}
 	return hears
+}
+
+// TakenOver returns the IDs of the hosts that a peer is taking over, by the records of its [Sync]. It leaves out those
+// that this host still hears, or reaches with its pings.
+func (o *Output) TakenOver(records []Record, now time.Time) (owners []string) {
+	hears := o.Hears(records, now)
+	for i := range records {
+		r := &records[i]
+		p := o.Peer(r.ID)
+		if p == nil || len(r.TakenOver) == 0 {
+			continue
+		}
+		if !hears[p.ID] && p.State != Silent {
+			owners = append(owners, p.ID)
+		}
+	}
+	return owners
 }
 
 // includes reports whether the record was made from a host's report, or from a later one.

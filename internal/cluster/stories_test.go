@@ -490,3 +490,44 @@ func TestHostThatWasForgottenByMistake(t *testing.T) {
 	require.Equal(t, cluster.Suspect, b.stateOf(a))
 	require.Zero(t, s.counts[flowsReset])
 }
+
+// A peer whose router is away cannot tell the standby which UDP sessions it serves.
+func TestDatagramsWaitForAPeerWithoutRouter(t *testing.T) {
+	for name, tt := range map[string]struct {
+		after func(story, *host) // what happens to the peer 5 s after the takeover
+		wait  time.Duration      // from then on
+	}{
+		"it stays away": {func(story, *host) {}, 10 * time.Second},
+		"it returns":    {story.startRouter, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newStory(t, 5)
+			owner, peer := s.hosts[0], s.hosts[1]
+			s.stopRouter(peer)
+			s.powerOff(owner)
+			s.timeUntil(time.Minute, s.isTaken(owner))
+			s.runFor(5 * time.Second)
+			require.False(t, s.holdsNoDatagrams())
+			tt.after(s, peer)
+			requireAbout(t, tt.wait, s.timeUntil(time.Minute, s.holdsNoDatagrams))
+		})
+	}
+}
+
+// The standby need not be an heir of the other hosts that have failed.
+func TestDatagramsWaitForNoDeadHost(t *testing.T) {
+	for _, dead := range []int{1, 4} {
+		s := newStory(t, 16)
+		for _, h := range s.hosts[:dead] {
+			s.powerOff(h)
+		}
+		require.Less(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), time.Minute)
+		require.LessOrEqual(t, s.timeUntil(time.Minute, s.holdsNoDatagrams), 1500*time.Millisecond)
+	}
+}
+
+func (s story) holdsNoDatagrams() bool {
+	return !slices.ContainsFunc(s.hosts, func(h *host) bool {
+		return h.router != nil && h.router.out != nil && len(h.router.out.HoldDatagrams) > 0
+	})
+}

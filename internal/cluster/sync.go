@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -50,6 +51,10 @@ func (m *Machine) stepSync(in *Input) {
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
 			owed = append(owed, p.takeover.Addrs...)
+		}
+		if m.mayHoldDatagrams(p) && m.anyPeer(func(server *peer) bool { return m.mayHaveUnknownSessions(server, p) }) {
+			m.out.HoldDatagrams = append(m.out.HoldDatagrams, p.takeover.Addrs...)
+			m.wakeAt(p.takeover.Since.Add(choice.MaxDatagramHold))
 		}
 	}
 
@@ -194,4 +199,16 @@ func (m *Machine) holdsFor(p *peer) bool {
 	mayServeFlows := p.state < Dead && !m.isDeclaredDead(p)
 	maySyncSoon := !p.sync.failed && m.since(p.lastReport) < absenceLimit
 	return mayServeFlows && maySyncSoon
+}
+
+// mayHoldDatagrams reports whether this host has taken over an owner so lately that its UDP clients may still wait.
+func (m *Machine) mayHoldDatagrams(owner *peer) bool {
+	return owner.takeover.Phase != Idle && m.since(owner.takeover.Since) < choice.MaxDatagramHold
+}
+
+// mayHaveUnknownSessions reports whether a peer may serve UDP sessions at the addresses that this host has taken over
+// from an owner, and has not listed them. Its router may be restarting. The sessions of an unreachable host move anyway.
+func (m *Machine) mayHaveUnknownSessions(p, owner *peer) bool {
+	hasListed := !p.sync.lastFlows.Before(owner.takeover.Since)
+	return p != owner && p.state < Unreachable && m.holdsFor(p) && !hasListed
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -20,8 +21,6 @@ const (
 	// The guard ends for a port when the port's element of one of these sets expires.
 	setGuardedTCP = "tcp_ports"
 	setGuardedUDP = "udp_ports"
-	// maxDatagramHold limits the guard for UDP. Unlike that for TCP, it keeps new clients waiting.
-	maxDatagramHold = 15 * time.Second
 )
 
 var bothFamilies = &family{id: unix.NFPROTO_INET}
@@ -35,7 +34,7 @@ func InstallGuard(tcpPorts, udpPorts []uint16, limit time.Duration) error {
 	t.remove()
 	t.create()
 	t.addGuardedPorts(setGuardedTCP, tcpPorts, limit)
-	t.addGuardedPorts(setGuardedUDP, udpPorts, min(limit, maxDatagramHold))
+	t.addGuardedPorts(setGuardedUDP, udpPorts, min(limit, choice.MaxDatagramHold))
 	t.suppressResets()
 	if len(udpPorts) > 0 {
 		t.holdDatagrams()

@@ -3,6 +3,7 @@ package field
 import (
 	"fmt"
 	"net/netip"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -10,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
-// In these situations h1 fails, and later returns.
+// In these situations h1 fails, and a peer takes over its addresses.
 var takeoverSituations = []situation{
 	{
 		name: "relayed-takeover", noNAT: true,
@@ -30,6 +31,24 @@ var takeoverSituations = []situation{
 		},
 		play: func(s *site) {
 			outliveEntryHost(s, netip.MustParseAddr("198.51.100.101"), netip.MustParseAddr("2001:db8:7::1"))
+		},
+	},
+	{
+		name: "takeover-during-restart", noNAT: true, hosts: 4, play: failWhileRouterIsAway,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", withGame)
+		},
+	},
+	{
+		// h2 notices a failure much later than h3 does.
+		name: "sessions-move-once", noNAT: true, play: failServingHost,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", withGame)
+			s.host(2).config["period"] = "2s"
+			s.host(2).config["takeover"] = "no"
+			s.host(3).config["weight"] = "0"
 		},
 	},
 }
@@ -69,4 +88,56 @@ func outliveEntryHost(s *site, frontends ...netip.Addr) {
 	s.awaitLog("address-returned")
 	s.startRouters()
 	holdAtEachPeer()
+}
+
+// sessionsAt returns UDP sessions of both address families that are dialled at one host, and served by another.
+func (s *site) sessionsAt(entry, server *host) (found []question) {
+	for _, to := range []netip.Addr{entry.Addr4(), entry.Addr6()} {
+		await(s.t, server.Name()+" serves a session", func() (string, bool) {
+			ask := s.sessions([]visitor{{kind: kind{"udp", to}}}, 80)[0]
+			name, err := ask()
+			require.NoError(s.t, err)
+			if name == server.Name() {
+				found = append(found, ask)
+			}
+			return name, name == server.Name()
+		})
+	}
+	return found
+}
+
+// failWhileRouterIsAway lets the entry host fail while h2 cannot tell the standby which sessions it serves.
+func failWhileRouterIsAway(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	if s.control {
+		s.sessionsAt(h1, h1)
+		return
+	}
+	s.keepHosts(s.sessionsAt(h1, h2), func() {
+		h2.stopRouter(unix.SIGTERM)
+		s.failHost(h1)
+		time.Sleep(time.Second) // The clients' datagrams reach the standby.
+		h2.router = h2.spawnRouter()
+		require.True(s.t, h2.router.awaitStart(s.t))
+	})
+	s.sessionsAt(h1, s.host(3))
+}
+
+// failServingHost requires that h1's clients go straight to the host that they will stay with. If h2 went on redirecting
+// them to h1's address, the standby h3 would serve them for a few seconds.
+func failServingHost(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	if s.control {
+		s.sessionsAt(h2, h2)
+		return
+	}
+	sessions := s.sessionsAt(h2, h1)
+	h1.drain()
+	time.Sleep(settleTime)
+	s.failHost(h1)
+	for _, ask := range sessions {
+		server, err := ask()
+		require.NoError(s.t, err)
+		require.Equal(s.t, "h2", server)
+	}
 }
