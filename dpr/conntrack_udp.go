@@ -103,6 +103,18 @@ func (v *view) isServerFailing(f *FlowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }
 
+// RedirectsDatagramsTo reports whether the next datagram of some known flow would go to a peer.
+func (e control) RedirectsDatagramsTo(peer string) bool {
+	v := e.view.Load()
+	return slices.ContainsFunc(v.services, func(s *service) bool {
+		if s == nil || s.Proto != UDP || e.OpenFlows(peer, s.Name) == 0 {
+			return false
+		}
+		// A flow of the table leaves a failing host with its next datagram. An offloaded one leaves when it is deleted.
+		return e.cfg.Offload != nil || !s.isFailing(v, v.ids[peer])
+	})
+}
+
 // ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
 func (e control) ReleaseFlow(tuple FlowKey) {
 	v := e.view.Load()

@@ -130,7 +130,7 @@ type sweep struct {
 	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
 	crowdedFor       time.Duration // for how long UDP flows have crowded their half of the Offload, or 0
 	sawNew           bool          // the round has seen a flow that has just begun or ended
-	// isUrgent says that the next round must not wait, since UDP flows may have to leave a host that fails.
+	// isUrgent says that the next round must not wait, since UDP flows may have to leave a host, whose standby waits for that.
 	isUrgent atomic.Bool
 	next     func() (FlowRecord, bool)
 	stop     func() // nil between rounds

@@ -48,6 +48,9 @@ func (pl placer) placeFlow(p *Packet, j *job) placement {
 		// that has failed.
 		return placement{outcome: rejected}
 	}
+	if j.hdr.Proto == header.ProtoUDP && pl.engine.holdsDatagramsAt(pl.view.addrs[j.key.Addr]) {
+		return placement{outcome: delayed}
+	}
 	if !pl.balancer.Starting {
 		return pl.placeBalanced(p, j)
 	}
@@ -74,12 +77,9 @@ func (pl placer) placeBalanced(p *Packet, j *job) placement {
 	return pl.placeByLoad(j)
 }
 
-// followSession decides about a UDP flow that has no entry, but need not be new. A peer may have yet to list it, it may
-// continue a QUIC connection, or a peer may just have refused it.
+// followSession decides about a UDP flow that has no entry, but need not be new. It may continue a QUIC connection, or a
+// peer may just have refused it.
 func (pl placer) followSession(p *Packet, j *job) (at placement, found bool) {
-	if pl.engine.holdsDatagramsAt(pl.view.addrs[j.key.Addr]) {
-		return placement{outcome: delayed}, true
-	}
 	refused := pl.engine.refusals.find(pl.refusalHash(j), pl.now)
 	if pl.balancer.QUIC {
 		if host, continues := pl.followQUIC(p, j); continues && !slices.Contains(refused.hosts(), host) {

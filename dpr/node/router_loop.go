@@ -10,7 +10,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
@@ -430,18 +429,11 @@ func (r *router) listWanted(members []reports.Member) (wanted []cluster.Request)
 func (r *router) listAwaited(v *view) (ids []string) {
 	for i := range v.cluster.Peers {
 		id := v.cluster.Peers[i].ID
-		if slices.Contains(v.awaited, id) || r.hasUDPFlowsAt(id) {
+		if slices.Contains(v.awaited, id) || r.engine.Control().RedirectsDatagramsTo(id) {
 			ids = append(ids, id)
 		}
 	}
 	return ids
-}
-
-// hasUDPFlowsAt reports whether this host redirects UDP flows to a peer.
-func (r *router) hasUDPFlowsAt(peer string) bool {
-	return slices.ContainsFunc(r.current.Load().Services, func(s Service) bool {
-		return s.Proto == dpr.UDP && r.engine.Control().OpenFlows(peer, s.Name) > 0
-	})
 }
 
 // findDistances says by ID whether a member is far, and until when it cannot be.

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // The paths of the node's own RPCs on the control channel. Other packages define their own.
@@ -108,6 +109,8 @@ type syncResponse struct {
 }
 
 func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
+	patience, cancel := context.WithTimeout(ctx, maxSyncDelay)
+	defer cancel()
 	if len(request.Records) > 0 {
 		err = r.inbox.post(ctx, cluster.Event{
 			Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()},
@@ -121,15 +124,25 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
-
-	// After this response, the caller may attract what this host redirects to those owners, and its server would begin new
-	// sessions. These would be lost in turn when this host's own pings come to their verdict. So the flows move now, and once.
-	for _, owner := range out.TakenOver(request.Records, now) {
-		if r.hasUDPFlowsAt(owner) {
-			r.flows.MoveAll(owner)
+	for i := range request.Records {
+		if owner := &request.Records[i]; len(owner.TakenOver) > 0 && !response.Hears[owner.ID] {
+			r.awaitUDPMove(patience, owner.ID)
 		}
 	}
 	return response, err
+}
+
+// maxSyncDelay is how late a response to a sync may be, so that it still arrives in time.
+const maxSyncDelay = syncTimeout * 3 / 4
+
+// awaitUDPMove waits until this host, too, has found a peer unreachable, and has taken its UDP flows away. The peer's
+// standby announces the addresses only after its syncs. If that came first, its server would get the datagrams that this
+// host redirects there, and begin new sessions, which the move would end again.
+func (r *router) awaitUDPMove(ctx context.Context, peer string) {
+	const pollInterval = 10 * time.Millisecond
+	for ctx.Err() == nil && r.engine.Control().RedirectsDatagramsTo(peer) {
+		cadence.Sleep(ctx, pollInterval)
+	}
 }
 
 // callProgram makes a call in the lane that never delays the router's own.

@@ -24,7 +24,6 @@ const (
 func (m *Machine) pingLate(awaited []string) {
 	var urgent, lazy []*peer
 	underWay := 0
-	areAllAwaited := m.anyPeer(m.mayHoldDatagrams) // Any late peer may have sessions at those addresses.
 	for _, p := range m.peers {
 		sent := p.calls[Ping].sent
 		if !sent.IsZero() && m.since(sent) <= m.periods(pausePeriods) { // after that its result is probably lost
@@ -33,7 +32,8 @@ func (m *Machine) pingLate(awaited []string) {
 		if !p.isMissing() {
 			continue
 		}
-		due, isUrgent := m.nextPing(p, areAllAwaited || slices.Contains(awaited, p.ID))
+		keepsDatagramsWaiting := len(m.self.Takeovers) > 0 && m.anyPeer(func(owner *peer) bool { return m.holdsDatagramsFor(p, owner) })
+		due, isUrgent := m.nextPing(p, keepsDatagramsWaiting || slices.Contains(awaited, p.ID))
 		switch {
 		case due.After(m.now):
 			m.wakeAt(due)

@@ -94,23 +94,6 @@ func (o *Output) Hears(records []Record, now time.Time) map[string]bool {
 	return hears
 }
 
-// TakenOver returns the IDs of the hosts that a peer is taking over, by the records of its [Sync]. It leaves out those
-// that this host still hears, or reaches with its pings.
-func (o *Output) TakenOver(records []Record, now time.Time) (owners []string) {
-	hears := o.Hears(records, now)
-	for i := range records {
-		r := &records[i]
-		p := o.Peer(r.ID)
-		if p == nil || len(r.TakenOver) == 0 {
-			continue
-		}
-		if !hears[p.ID] && p.State != Silent {
-			owners = append(owners, p.ID)
-		}
-	}
-	return owners
-}
-
 // includes reports whether the record was made from a host's report, or from a later one.
 func (r *Record) includes(host *reports.Member) bool {
 	return r.Incarnation == host.Incarnation && r.Seq >= host.Seq

@@ -494,19 +494,24 @@ func TestHostThatWasForgottenByMistake(t *testing.T) {
 // A peer whose router is away cannot tell the standby which UDP sessions it serves.
 func TestDatagramsWaitForAPeerWithoutRouter(t *testing.T) {
 	for name, tt := range map[string]struct {
-		after func(story, *host) // what happens to the peer 5 s after the takeover
+		after func(story, *host) // what happens 10 s after the failure
 		wait  time.Duration      // from then on
 	}{
-		"it stays away": {func(story, *host) {}, 10 * time.Second},
-		"it returns":    {story.startRouter, 0},
+		"it stays away": {func(story, *host) {}, 5 * time.Second},
+		"the standby restarts": {func(s story, _ *host) {
+			standby := s.standbyOf(s.hosts[0])
+			s.stopRouter(standby)
+			s.startRouter(standby)
+			s.runFor(2 * time.Second)
+		}, 3 * time.Second},
+		"it returns": {story.startRouter, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newStory(t, 5)
 			owner, peer := s.hosts[0], s.hosts[1]
 			s.stopRouter(peer)
 			s.powerOff(owner)
-			s.timeUntil(time.Minute, s.isTaken(owner))
-			s.runFor(5 * time.Second)
+			s.runFor(10 * time.Second)
 			require.False(t, s.holdsNoDatagrams())
 			tt.after(s, peer)
 			requireAbout(t, tt.wait, s.timeUntil(time.Minute, s.holdsNoDatagrams))

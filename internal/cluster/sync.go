@@ -52,9 +52,9 @@ func (m *Machine) stepSync(in *Input) {
 		if p.takeover.Phase != Final {
 			owed = append(owed, p.takeover.Addrs...)
 		}
-		if m.mayHoldDatagrams(p) && m.anyPeer(func(server *peer) bool { return m.mayHaveUnknownSessions(server, p) }) {
+		if p.takeover.Phase != Idle && m.anyPeer(func(server *peer) bool { return m.holdsDatagramsFor(server, p) }) {
 			m.out.HoldDatagrams = append(m.out.HoldDatagrams, p.takeover.Addrs...)
-			m.wakeAt(p.takeover.Since.Add(choice.MaxDatagramHold))
+			m.wakeAt(p.lastSeen.Add(choice.MaxDatagramHold))
 		}
 	}
 
@@ -201,14 +201,14 @@ func (m *Machine) holdsFor(p *peer) bool {
 	return mayServeFlows && maySyncSoon
 }
 
-// mayHoldDatagrams reports whether this host has taken over an owner so lately that its UDP clients may still wait.
-func (m *Machine) mayHoldDatagrams(owner *peer) bool {
-	return owner.takeover.Phase != Idle && m.since(owner.takeover.Since) < choice.MaxDatagramHold
-}
-
-// mayHaveUnknownSessions reports whether a peer may serve UDP sessions at the addresses that this host has taken over
-// from an owner, and has not listed them. Its router may be restarting. The sessions of an unreachable host move anyway.
-func (m *Machine) mayHaveUnknownSessions(p, owner *peer) bool {
+// holdsDatagramsFor reports whether the UDP clients of an owner that this host has taken over wait for a peer. That peer
+// may serve their sessions, and has not listed them, perhaps since its router is restarting. The sessions of an
+// unreachable peer move anyway.
+func (m *Machine) holdsDatagramsFor(p, owner *peer) bool {
+	// The wait begins with the owner's failure, so that the restarts of a standby cannot prolong it.
+	if owner.takeover.Phase == Idle || m.since(owner.lastSeen) >= choice.MaxDatagramHold {
+		return false
+	}
 	hasListed := !p.sync.lastFlows.Before(owner.takeover.Since)
 	return p != owner && p.state < Unreachable && m.holdsFor(p) && !hasListed
 }

@@ -60,20 +60,6 @@ func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	}
 }
 
-// MoveAll forgets the UDP flows that are bound to a peer, so that they are placed anew.
-func (s *Syncer) MoveAll(peer string) {
-	engine := s.engine.Control()
-	host := engine.PeerID(peer)
-	if host == dpr.NoPeer {
-		return
-	}
-	for f := range engine.DescribeFlows(time.Now()) {
-		if f.Proto == dpr.UDP && f.Peer == peer {
-			engine.UnbindFlow(f.FlowKey, host)
-		}
-	}
-}
-
 // ListUDP responds to a peer with the UDP flows that this host serves at some of that peer's frontends.
 func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) ([]Group, error) {
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)

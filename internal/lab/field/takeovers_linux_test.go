@@ -41,12 +41,12 @@ var takeoverSituations = []situation{
 		},
 	},
 	{
-		// h2 notices a failure much later than h3 does.
-		name: "sessions-move-once", noNAT: true, play: failServingHost,
+		// h2 notices a failure a little later than h3 does.
+		name: "sessions-move-once", heavy: true, noNAT: true, play: failServingHost,
 		arrange: func(s *site) {
 			s.addClients()
 			s.configureAll("services", withGame)
-			s.host(2).config["period"] = "2s"
+			s.host(2).config["period"] = "800ms"
 			s.host(2).config["takeover"] = "no"
 			s.host(3).config["weight"] = "0"
 		},
@@ -124,7 +124,7 @@ func failWhileRouterIsAway(s *site) {
 }
 
 // failServingHost requires that h1's clients go straight to the host that they will stay with. If h2 went on redirecting
-// them to h1's address, the standby h3 would serve them for a few seconds.
+// them to h1's address, the standby h3 would serve them for a moment.
 func failServingHost(s *site) {
 	h1, h2 := s.host(1), s.host(2)
 	if s.control {
@@ -132,12 +132,17 @@ func failServingHost(s *site) {
 		return
 	}
 	sessions := s.sessionsAt(h2, h1)
-	h1.drain()
-	time.Sleep(settleTime)
+	successors := make([]string, len(sessions))
+	moved := make(chan error, 1)
+	go func() {
+		moved <- inParallel(len(sessions), func(i int) (err error) {
+			for successors[i] = "h1"; successors[i] == "h1"; time.Sleep(50 * time.Millisecond) {
+				successors[i], err = sessions[i]()
+			}
+			return err
+		})
+	}()
 	s.failHost(h1)
-	for _, ask := range sessions {
-		server, err := ask()
-		require.NoError(s.t, err)
-		require.Equal(s.t, "h2", server)
-	}
+	require.NoError(s.t, <-moved)
+	require.Equal(s.t, []string{"h2", "h2"}, successors)
 }
