@@ -103,11 +103,12 @@ func (v *view) isServerFailing(f *FlowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }
 
-// RedirectsDatagramsTo reports whether the next datagram of some known flow would go to a peer.
+// RedirectsDatagramsTo reports whether the next datagram of some known flow would go to a peer. It leaves out removed
+// services, whose flows never move.
 func (e control) RedirectsDatagramsTo(peer string) bool {
 	v := e.view.Load()
 	return slices.ContainsFunc(v.services, func(s *service) bool {
-		if s == nil || s.Proto != UDP || e.OpenFlows(peer, s.Name) == 0 {
+		if s == nil || s.Proto != UDP || s.currentBalancer() == noBalancer || e.OpenFlows(peer, s.Name) == 0 {
 			return false
 		}
 		// A flow of the table leaves a failing host with its next datagram. An offloaded one leaves when it is deleted.

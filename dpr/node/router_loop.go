@@ -491,6 +491,7 @@ func (l *loop) applyPeerChange(was, p *cluster.Peer) {
 	hasBecomeUnreachable := was.State < cluster.Unreachable && p.State >= cluster.Unreachable
 	if hasBecomeUnreachable {
 		l.channel.Disconnect(p.Node)
+		l.arePickersOutdated = true // Its UDP flows must move, and its standby waits for that.
 	}
 }
 

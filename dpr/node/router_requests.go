@@ -91,8 +91,13 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout+r.travelTime(host.ID))
 	defer cancel()
-	records := r.view.Load().cluster.SyncRecords(time.Now())
-	request := syncRequest{frontends, held, records}
+	out := r.view.Load().cluster
+	request := syncRequest{Frontends: frontends, Held: held, Records: out.SyncRecords(time.Now())}
+	for i := range out.Peers {
+		if owner := &out.Peers[i]; owner.Takeover.Phase == cluster.Syncing {
+			request.Unannounced = append(request.Unannounced, owner.ID)
+		}
+	}
 	if r.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
 		return syncResponse{}, false
 	}

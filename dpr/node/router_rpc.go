@@ -99,6 +99,8 @@ type syncRequest struct {
 	// Held lists the flows whose packets the sender has dropped.
 	Held    flowsync.Keys    `json:"held,omitempty"`
 	Records []cluster.Record `json:"records"`
+	// Unannounced are the IDs of the hosts whose addresses the sender is going to announce after its syncs.
+	Unannounced []string `json:"unannounced,omitempty"`
 }
 
 type syncResponse struct {
@@ -120,15 +122,15 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	if err == nil {
 		response.Flows, err = r.flows.Serve(ctx, request.Frontends, request.Held)
 	}
+	for _, owner := range request.Unannounced {
+		if isWitness := r.view.Load().cluster.Hears(request.Records, time.Now())[owner]; !isWitness {
+			r.awaitUDPMove(patience, owner)
+		}
+	}
 	out := r.view.Load().cluster
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
-	for i := range request.Records {
-		if owner := &request.Records[i]; len(owner.TakenOver) > 0 && !response.Hears[owner.ID] {
-			r.awaitUDPMove(patience, owner.ID)
-		}
-	}
 	return response, err
 }
 

@@ -31,10 +31,10 @@ type Record struct {
 	// is by now.
 	DeclaredDead bool          `json:"declared_dead,omitzero"`
 	SinceDead    time.Duration `json:"since_dead,omitzero"`
-	// HasStandby is that of Peer, and matters only to the next router.
-	HasStandby bool `json:"has_standby,omitzero"`
-	// TakenOver lists the addresses that the record's author has taken over, or is about to.
-	TakenOver []netip.Addr `json:"taken_over,omitempty"`
+	// HasStandby and TakenOver matter only to the next router. TakenOver lists the addresses that this host has
+	// taken over.
+	HasStandby bool         `json:"has_standby,omitzero"`
+	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
 	// Far says that the host is at another site. Only the next router heeds it, which cannot measure that during a cut.
 	Far bool `json:"far,omitzero"`
 	// NearUntil is until when probes have ruled that out. It is for the next router, too.

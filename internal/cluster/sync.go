@@ -202,8 +202,8 @@ func (m *Machine) holdsFor(p *peer) bool {
 }
 
 // holdsDatagramsFor reports whether the UDP clients of an owner that this host has taken over wait for a peer. That peer
-// may serve their sessions, and has not listed them, perhaps since its router is restarting. The sessions of an
-// unreachable peer move anyway.
+// may serve their sessions, and has not listed them, perhaps since its router is restarting. That includes a
+// routerless peer, whose next router may restore them in user space. The sessions of an unreachable peer move anyway.
 func (m *Machine) holdsDatagramsFor(p, owner *peer) bool {
 	// The wait begins with the owner's failure, so that the restarts of a standby cannot prolong it.
 	if owner.takeover.Phase == Idle || m.since(owner.lastSeen) >= choice.MaxDatagramHold {

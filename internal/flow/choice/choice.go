@@ -13,8 +13,8 @@ import (
 // the latest.
 const MaxRestartTime = 6 * time.Second
 
-// MaxDatagramHold is how long a host holds the datagrams of unknown flows while a peer may have their sessions, after a
-// boot or a takeover. Nothing tells them from the datagrams of new clients, so those wait, too.
+// MaxDatagramHold is how long a host holds the datagrams of unknown flows while a peer may have their sessions. It counts
+// from the entry host's boot or failure. Nothing tells them from the datagrams of new clients, so those wait, too.
 const MaxDatagramHold = 15 * time.Second
 
 // Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
