@@ -277,6 +277,8 @@ func waitForNothing(s *site) {
 		s.requireServedAtOnce(h1, 80, "without carom")
 		return
 	}
+	// While Linux adds a qdisc, it drops what the interface sends. A client that met this moment would repeat its SYN.
+	h1.shell("tc qdisc add dev eth0 clsact")
 	pristine := h1.describeKernel()
 	h1.router = h1.spawnRouter()
 	for end := time.Now().Add(settleTime); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
