@@ -25,9 +25,14 @@ func saveDrain(socket string, what status.Drain) error {
 	return removeIfPresent(drainFile(socket))
 }
 
-// RemoveState removes the files that a router with this socket has left for the next one.
+// RemoveState removes the files that a router with this socket has left for the next one, and the socket of one that
+// was killed. No router must be running.
 func RemoveState(socket string) error {
-	return errors.Join(removeIfPresent(drainFile(socket)), removeIfPresent(templateFile(socket)))
+	var socketErr error
+	if info, err := os.Lstat(socket); err == nil && info.Mode().Type() == fs.ModeSocket {
+		socketErr = os.Remove(socket)
+	}
+	return errors.Join(socketErr, removeIfPresent(drainFile(socket)), removeIfPresent(templateFile(socket)))
 }
 
 func removeIfPresent(file string) error {
