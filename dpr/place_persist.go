@@ -35,7 +35,7 @@ func (pl placer) placePersistent(j *job) placement {
 			// A browser stays with TCP, and keeps its session. For a client without TCP, the template expires.
 			return placement{outcome: delayed}
 		}
-		slot.touch(pl.millis)
+		slot.renew(pl.millis, pl.balancer)
 		if holds {
 			return bound
 		}

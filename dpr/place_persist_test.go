@@ -357,6 +357,25 @@ func TestMergedTemplates(t *testing.T) {
 	require.Len(t, slices.Collect(v.Templates(v.now)), 1)
 }
 
+// A client has come while its router was new. Long afterwards, a peer that restarts brings an outdated copy.
+func TestTemplateIsNotProvisionalForEver(t *testing.T) {
+	for name, use := range map[string]func(*persistentClient){
+		"a new flow": func(v *persistentClient) { v.dial() },
+		"an open flow": func(v *persistentClient) {
+			v.RenewTemplate(dpr.TCP, dpr.FlowKey{Client: v.from, Frontend: v.to}, "h2", v.now)
+		},
+	} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.setCandidates(nil, func(r *choice.Constraints) { r.TemplatesUnsynced = true })
+		require.Equal(t, "h2", v.dial())
+		v.setCandidates(nil)
+		v.advance(time.Second)
+		use(v)
+		v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: 3, Idle: time.Minute}, v.now)
+		require.Equal(t, "h2", v.dial(), name)
+	}
+}
+
 func TestExcludedHostServesNobody(t *testing.T) {
 	bar := func(r *choice.Constraints) { r.Persistence, r.LocalExcluded = 0, true }
 	eachPersistentClient(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *persistentClient) {

@@ -99,6 +99,15 @@ func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 	return true
 }
 
+// renew records a use of the template. One that is used after the sync is no longer provisional: the client has its
+// session by then, and an outdated copy must not take that away.
+func (s *templateSlot) renew(used uint32, b *balancer) {
+	s.touch(used)
+	if !b.TemplatesUnsynced {
+		s.entry.ClearFlags(flagProvisional)
+	}
+}
+
 // wasFull reports whether a client that had no room may still count on persistence.
 func (t *templateTable) wasFull(persistence, now time.Duration) bool {
 	at := time.Duration(t.fullAt.Load())
@@ -184,7 +193,7 @@ func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	}
 	if slot.entry != nil {
 		if int32(used-slot.lastUse()) > 0 {
-			slot.touch(used)
+			slot.renew(used, r)
 		}
 	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, used, r.TemplatesUnsynced) {
 		e.templates.markFull(e.clock(now))

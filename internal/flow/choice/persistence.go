@@ -24,6 +24,6 @@ type Template struct {
 	Host uint32
 	// Idle is the time since the client was last known to have a flow.
 	Idle time.Duration
-	// Provisional says that it was made while Constraints.TemplatesUnsynced was set, so that any other takes its place.
+	// Provisional says that it was only used while Constraints.TemplatesUnsynced was set, so any other takes its place.
 	Provisional bool
 }
