@@ -87,15 +87,15 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, placingFor t
 	return f.correctsPlacement(known, placingFor) || isOutdated || hasMoved
 }
 
-// correctsPlacement reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
-// taken the flow for a new one.
+// correctsPlacement reports whether a peer's UDP flow goes back to it, because this router or an earlier one lacked its
+// record, and has taken the flow for a new one.
 func (f *FlowRecord) correctsPlacement(known *FlowRecord, placingFor time.Duration) bool {
-	if !f.IsFirstNews {
-		return false
-	}
 	// A host that has never answered has no session, so it yields to one that may have.
 	if f.Unreplied != known.Unreplied {
 		return known.Unreplied
+	}
+	if !f.IsFirstNews {
+		return false
 	}
 	// A placement that has stood for long has become the session. Not all stores know its age. But it was made after the
 	// client's last datagram to the peer, and not before the engine's first placement.

@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/notices"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -53,11 +54,14 @@ type router struct {
 	wiring          wiring
 	wait            restartWait
 	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
-	tableFull       bool                 // the NAT table is full
-	noTakeover      bool                 // this host must not or cannot take over, as its reports say
-	blocked         bool                 // no packets reach the router
-	bridged         bool                 // a frontend is on a bridge, so clients on its network may be this host's guests
-	ended           bool                 // Run is shutting down
+	// guardedUntil is until when the guard of a boot may hold datagrams. UDP services listen meanwhile, since BPF
+	// would redirect a peer's session before the guard sees it. It is zero once the router has its peers' records.
+	guardedUntil time.Time
+	tableFull    bool // the NAT table is full
+	noTakeover   bool // this host must not or cannot take over, as its reports say
+	blocked      bool // no packets reach the router
+	bridged      bool // a frontend is on a bridge, so clients on its network may be this host's guests
+	ended        bool // Run is shutting down
 
 	fillingTables fillingTables
 }
@@ -251,6 +255,10 @@ func (r *router) applyFirstState(first *setup) error {
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{inherited})
 	r.inheritWait(first)
+	isFirstRouter := !r.parts.Datapath.HasInheritedFlows()
+	if isFirstRouter && r.parts.lowerGuard != nil {
+		r.guardedUntil = time.Now().Add(choice.MaxDatagramHold)
+	}
 
 	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
 	r.wiring.applied.Services = first.endpoints()

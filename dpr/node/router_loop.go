@@ -242,6 +242,7 @@ func (l *loop) observe(now time.Time) {
 
 	hasListenedEnough := !now.Before(l.joinAt)
 	if hasListenedEnough && l.view.Load().joining {
+		l.templates.Restore()
 		l.publishState(func(v *view) { v.joining = false })
 	}
 
@@ -527,6 +528,8 @@ func (l *loop) endGuard(out *cluster.Output) {
 		return
 	}
 	l.guard = next
+	l.guardedUntil = time.Time{}
+	l.arePickersOutdated = true
 	l.calls.Go(l.ctx, func() {
 		if err := l.parts.lowerGuard(next); err != nil {
 			l.cfg.Logger.Warn("cannot remove the guard for the boot; if there is one, it ends by itself", "err", err)

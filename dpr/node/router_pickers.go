@@ -86,7 +86,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			constraints.TemplatesOf = s.findTCPTwin(services)
 		}
 		awaited = append(awaited, r.findAwaited(constraints)...)
-		isListening := facts.Joining || r.isListening(s.Name, now)
+		isListening := facts.Joining || r.isListening(&s, outcome.NeedsRouter, now)
 		constraints.NoTrials = s.isDryRun() || isListening || constraints.Behind
 
 		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)

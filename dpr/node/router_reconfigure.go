@@ -61,11 +61,13 @@ func (r *router) listenForSessions(old, next *setup) {
 }
 
 // isListening reports whether a service listens for its server's sessions. A server that is down has none.
-func (r *router) isListening(service string, now time.Time) bool {
-	if !now.Before(r.listensUntil[service]) {
+// needsRouter says that this host must not simply serve new flows, which is worth more than a guard that may not be there.
+func (r *router) isListening(s *Service, needsRouter bool, now time.Time) bool {
+	isGuarded := s.Proto == dpr.UDP && !needsRouter && now.Before(r.guardedUntil)
+	if !isGuarded && !now.Before(r.listensUntil[s.Name]) {
 		return false
 	}
-	health := r.monitor.Health(service)
+	health := r.monitor.Health(s.Name)
 	return health.Healthy || health.Unchecked
 }
 

@@ -16,10 +16,10 @@ type savedTemplates struct {
 	Groups  []templateGroup `json:"templates"`
 }
 
-// restore reads the file once this host has joined. Any earlier, clients would be moved away from hosts that
-// have merely not been heard yet.
-func (k *Keeper) restore() {
-	if k.restored.Load() || k.file == "" || k.state.Load().Joining {
+// Restore reads the file. Call it once, when this host joins. Any earlier, clients would be moved away from hosts that
+// have merely not been heard yet. Any later, a client could follow a peer's outdated copy, and so renew it.
+func (k *Keeper) Restore() {
+	if k.file == "" {
 		return
 	}
 	defer k.restored.Store(true)

@@ -46,6 +46,7 @@ func runKeeper(t *testing.T, file string, bound ...choice.Template) ([]choice.Te
 		Cluster:     new(cluster.Output),
 		Persistence: map[string]time.Duration{"web": persistence},
 	})
+	k.Restore()
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	ended := make(chan error)

@@ -109,8 +109,7 @@ func (k *Keeper) travelTime() time.Duration { return rpc.TravelTime(k.state.Load
 
 // IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
 func (k *Keeper) IsUnsynced() bool {
-	awaitsFile := k.file != "" && !k.restored.Load()
-	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
+	return k.state.Load().isSyncing() || k.fetches.Load() > 0
 }
 
 // HasBoundClients reports whether clients of this host were bound to a host when the last copies were sent.
@@ -132,7 +131,6 @@ func (k *Keeper) Run(ctx context.Context) error {
 			return nil
 		}
 		for s := k.state.Load(); len(s.Persistence) > 0 && ctx.Err() == nil; s = k.state.Load() {
-			k.restore()
 			k.renew(s)
 			took := k.sendCopies(ctx)
 			cadence.Sleep(ctx, cadence.Wait(time.Now(), max(reports.DefaultPeriod, pauseFactor*took)))

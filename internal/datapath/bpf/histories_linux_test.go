@@ -183,6 +183,7 @@ var udpHistories = map[string]func(f *flowHistory){
 	},
 	"nor do two former hosts": func(f *flowHistory) {
 		f.begin(0, 2)
+		f.reply(1)
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew})
 		f.requireHost(0)
@@ -194,6 +195,7 @@ var udpHistories = map[string]func(f *flowHistory){
 	},
 	"a former host takes no flow from this host": func(f *flowHistory) {
 		f.begin(0, 2)
+		f.reply(1)
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true})
 		f.requireHost(0)
 	},
@@ -206,8 +208,13 @@ var udpHistories = map[string]func(f *flowHistory){
 	"but not to one that has only received it": func(f *flowHistory) {
 		f.begin(0, 2)
 		f.wait(pastUDPNew)
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true})
 		f.requireHost(0)
+	},
+	"a flow that the guard has held goes back, also after another restart": func(f *flowHistory) {
+		f.begin(0, 5)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, ClientIdle: 10 * time.Second})
+		f.requireHost(l2Peer)
 	},
 	"a host that has lost its records gives a flow back": func(f *flowHistory) {
 		f.begin(0, 5)

@@ -45,6 +45,15 @@ var restartSituations = []situation{
 		},
 	},
 	{
+		name: "reboot-during-restart", noNAT: true, warns: []string{logtest.Outage}, play: rebootWhileRouterIsAway,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", withGame)
+			s.configureAll("takeover", "no")
+			s.host(1).config["pin"] = "no" // so that it loses its records
+		},
+	},
+	{
 		name: "udp-refused-by-peer", noNAT: true, warns: []string{logtest.ServerDown, "ejected"},
 		arrange: func(s *site) {
 			s.addClients()
@@ -362,4 +371,29 @@ func refuseDatagrams(s *site) {
 			require.ErrorIs(s.t, err, unix.ECONNREFUSED)
 		}
 	}
+}
+
+// rebootWhileRouterIsAway lets idle sessions of h2 go on after h1 has joined, and before h2 can list them.
+func rebootWhileRouterIsAway(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	if s.control {
+		s.sessionsAt(h1, h1)
+		return
+	}
+	sessions := slices.Concat(s.sessionsAt(h1, h2), s.sessionsAt(h1, h2))
+	h2.stopRouter(unix.SIGTERM)
+	h1.stopRouter(unix.SIGTERM)
+	out, status := h1.carom("guard")
+	require.Zero(s.t, status, out)
+	h1.router = h1.spawnRouter()
+	require.True(s.t, h1.router.awaitStart(s.t))
+	time.Sleep(settleTime)
+
+	servers := make([]string, len(sessions))
+	h2.router = h2.spawnRouter()
+	require.NoError(s.t, inParallel(len(sessions), func(i int) (err error) {
+		servers[i], err = sessions[i]()
+		return err
+	}))
+	require.Equal(s.t, []string{"h2"}, slices.Compact(servers))
 }

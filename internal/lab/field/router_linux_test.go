@@ -62,7 +62,7 @@ func (h *host) command(name string, arguments ...string) *exec.Cmd {
 	require.NoError(h.t, err)
 	args := append(strings.Fields(h.prefix), path, name)
 	args = append(args, arguments...)
-	if slices.Contains([]string{"run", "check", "remove"}, name) {
+	if slices.Contains([]string{"run", "check", "guard", "remove"}, name) {
 		args = append(args, "--config", h.writeConfig())
 	} else {
 		args = append(args, "--socket", h.config["socket"])

@@ -178,7 +178,7 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 		configure := c.configure
 		c.configure = func(m *machine, cfg *node.Config) {
 			configure(m, cfg)
-			cfg.TemplateFile, cfg.Period = filepath.Join(dir, m.name()), 250*time.Millisecond // it joins between two looks at the file
+			cfg.TemplateFile = filepath.Join(dir, m.name())
 		}
 		c.restartAll(0)
 		first := c.visit()
