@@ -90,9 +90,11 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, placingFor t
 // correctsPlacement reports whether a peer's UDP flow goes back to it, because this router or an earlier one lacked its
 // record, and has taken the flow for a new one.
 func (f *FlowRecord) correctsPlacement(known *FlowRecord, placingFor time.Duration) bool {
-	// A host that has never answered has no session, so it yields to one that may have.
+	// A host that has never answered has no session, so it yields to one that may have. But a flow that has left a peer
+	// long ago may simply need no more answers.
 	if f.Unreplied != known.Unreplied {
-		return known.Unreplied
+		mayBeMisplaced := f.IsFirstNews || f.ClientIdle < listingTime
+		return known.Unreplied && mayBeMisplaced
 	}
 	if !f.IsFirstNews {
 		return false

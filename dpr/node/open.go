@@ -74,6 +74,7 @@ type routerParts struct {
 	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
 	lowerGuard   func(to guardStage) error     // ends SuppressResets; nil without a kernel
+	hasGuard     bool                          // SuppressResets was called before the router opened
 }
 
 // canHold reports whether the datapath can hold packets. Without that, a takeover would reset the connections

@@ -255,8 +255,7 @@ func (r *router) applyFirstState(first *setup) error {
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{inherited})
 	r.inheritWait(first)
-	isFirstRouter := !r.parts.Datapath.HasInheritedFlows()
-	if isFirstRouter && r.parts.lowerGuard != nil {
+	if r.parts.hasGuard {
 		r.guardedUntil = time.Now().Add(choice.MaxDatagramHold)
 	}
 

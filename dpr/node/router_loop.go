@@ -241,8 +241,10 @@ func (l *loop) observe(now time.Time) {
 	}
 
 	hasListenedEnough := !now.Before(l.joinAt)
-	if hasListenedEnough && l.view.Load().joining {
+	if hasListenedEnough {
 		l.templates.Restore()
+	}
+	if hasListenedEnough && l.view.Load().joining {
 		l.publishState(func(v *view) { v.joining = false })
 	}
 

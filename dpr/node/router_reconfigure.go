@@ -61,7 +61,7 @@ func (r *router) listenForSessions(old, next *setup) {
 }
 
 // isListening reports whether a service listens for its server's sessions. A server that is down has none.
-// needsRouter says that this host must not simply serve new flows, which is worth more than a guard that may not be there.
+// needsRouter says that this host must not simply serve new flows, not even those that a guard has held.
 func (r *router) isListening(s *Service, needsRouter bool, now time.Time) bool {
 	isGuarded := s.Proto == dpr.UDP && !needsRouter && now.Before(r.guardedUntil)
 	if !isGuarded && !now.Before(r.listensUntil[s.Name]) {

@@ -16,10 +16,11 @@ type savedTemplates struct {
 	Groups  []templateGroup `json:"templates"`
 }
 
-// Restore reads the file. Call it once, when this host joins. Any earlier, clients would be moved away from hosts that
-// have merely not been heard yet. Any later, a client could follow a peer's outdated copy, and so renew it.
+// Restore reads the file, at the first call at which a service is persistent. Call it from the moment at which this host
+// joins, from one goroutine. Any earlier, clients would be moved away from hosts that have merely not been heard yet. Any
+// later, the clients that have waited for the router could follow a peer's outdated copy, and so renew it.
 func (k *Keeper) Restore() {
-	if k.file == "" {
+	if k.restored.Load() || k.file == "" || len(k.state.Load().Persistence) == 0 {
 		return
 	}
 	defer k.restored.Store(true)

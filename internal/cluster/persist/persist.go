@@ -109,7 +109,8 @@ func (k *Keeper) travelTime() time.Duration { return rpc.TravelTime(k.state.Load
 
 // IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
 func (k *Keeper) IsUnsynced() bool {
-	return k.state.Load().isSyncing() || k.fetches.Load() > 0
+	awaitsFile := k.file != "" && !k.restored.Load()
+	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
 }
 
 // HasBoundClients reports whether clients of this host were bound to a host when the last copies were sent.

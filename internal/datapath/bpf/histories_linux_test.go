@@ -183,7 +183,6 @@ var udpHistories = map[string]func(f *flowHistory){
 	},
 	"nor do two former hosts": func(f *flowHistory) {
 		f.begin(0, 2)
-		f.reply(1)
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew})
 		f.requireHost(0)

@@ -83,6 +83,19 @@ func (t *table) holdDatagrams() {
 	t.addRule(chain, isUDP, in(transport(dstPortOffset, 2), setGuardedUDP), isFromOutside, isForThisHost, drop)
 }
 
+// HasGuard reports whether the calling thread's network namespace has a guard, which may have expired.
+func HasGuard() (has bool) {
+	_ = withNetlink(func(nft, _ *conn) error { // A kernel that cannot be asked has none.
+		has = findGuard(nft) == nil
+		return nil
+	})
+	return has
+}
+
+func findGuard(nft *conn) error {
+	return nft.do(nftKind(unix.NFT_MSG_GETTABLE), 0, bothFamilies.tableHeader(guardTable))
+}
+
 // RemoveGuard undoes InstallGuard. Without a guard it does nothing.
 func RemoveGuard() error { return changeGuard((*table).remove) }
 
@@ -93,7 +106,7 @@ func ReleaseDatagrams() error {
 
 func changeGuard(change func(*table)) error {
 	return withNetlink(func(nft, _ *conn) error {
-		if err := nft.do(nftKind(unix.NFT_MSG_GETTABLE), 0, bothFamilies.tableHeader(guardTable)); err != nil {
+		if err := findGuard(nft); err != nil {
 			return wrapNftError(ignoreErrors(err, unix.ENOENT, unix.EAFNOSUPPORT))
 		}
 		var x transaction

@@ -50,7 +50,7 @@ var restartSituations = []situation{
 			s.addClients()
 			s.configureAll("services", withGame)
 			s.configureAll("takeover", "no")
-			s.host(1).config["pin"] = "no" // so that it loses its records
+			s.host(1).config["pin"] = `""` // so that it loses its records
 		},
 	},
 	{

@@ -19,7 +19,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -170,7 +169,7 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 	})
 }
 
-// The file is read a moment after its node has joined. What is chosen for a client before that must not last.
+// The file is read when its node joins. What is chosen for a client before that must not last.
 func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 	skip.Long(t, "it restarts whole clusters for a second")
 	dir := t.TempDir()
@@ -183,12 +182,9 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 		c.restartAll(0)
 		first := c.visit()
 		c.expectSpread(first, "at first")
-		for early := time.Duration(0); early < 500*time.Millisecond; early += 100 * time.Millisecond {
+		for early := time.Duration(0); early < 1500*time.Millisecond; early += 300 * time.Millisecond {
 			time.Sleep(30 * time.Second) // until no flow is left to restore
 			c.replaceRouters(0)
-			for c.machines[0].node.Control().Status().State == reports.Joining {
-				time.Sleep(time.Millisecond)
-			}
 			time.Sleep(early)
 			c.visit()
 			time.Sleep(4 * time.Second)
