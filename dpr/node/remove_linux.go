@@ -35,7 +35,7 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
 // Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified passes the news on.
-// That takes a few seconds, and up to 40 if peers do not respond. If ctx is done before a peer has responded, Remove
+// That takes a few seconds, and up to a minute if peers do not respond. If ctx is done before a peer has responded, Remove
 // removes nothing, and its error wraps that of ctx.
 //
 // Remove needs the privileges of a router, and fails while a node is running.
@@ -87,18 +87,27 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 		return err
 	}
 	defer channel.DisconnectAll()
-	peers, discoveryErr := c.findPeers(ctx, pinned)
-	errs := make([]error, len(peers))
-	var calls sync.WaitGroup
-	for i, to := range peers {
-		calls.Go(func() { errs[i] = channel.Call(ctx, to, pathRetire, nil, nil) })
+	// A router that has just started may not know this host, and then takes no call from it. Others may be restarting.
+	for giveUpAt := time.Now().Add(retirementPatience); ; {
+		peers, discoveryErr := c.findPeers(ctx, pinned)
+		errs := make([]error, len(peers))
+		var calls sync.WaitGroup
+		for i, to := range peers {
+			calls.Go(func() { errs[i] = channel.Call(ctx, to, pathRetire, nil, nil) })
+		}
+		calls.Wait()
+		if slices.Contains(errs, nil) {
+			return nil
+		}
+		hearsPeers := discoveryErr == nil && ctx.Err() == nil
+		if !hearsPeers || time.Now().After(giveUpAt) {
+			return errors.Join(append(errs, discoveryErr)...)
+		}
 	}
-	calls.Wait()
-	if slices.Contains(errs, nil) {
-		return nil
-	}
-	return errors.Join(append(errs, discoveryErr)...)
 }
+
+// retirementPatience is for how long Remove tries again, if peers report but none takes its call.
+const retirementPatience = 10 * time.Second
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
 func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.Target, err error) {

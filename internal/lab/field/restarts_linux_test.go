@@ -35,6 +35,7 @@ const (
 var restartSituations = []situation{
 	{name: "bound-clients-wait", heavy: true, noNAT: true, arrange: useSessions, play: restartWithBoundClients},
 	{name: "drained-host-restarts", heavy: true, hosts: 2, play: restartWhileDrained},
+	{name: "remove-tries-again", hosts: 2, noNAT: true, warns: []string{logtest.Outage}, play: removeWhilePeerRefuses},
 	{name: "wait-ends", hosts: 2, noNAT: true, arrange: useSessions, play: outlastTheWait},
 	{name: "nobody-waits", hosts: 2, noNAT: true, manual: true, arrange: useSessions, play: waitForNothing},
 	{
@@ -396,4 +397,19 @@ func rebootWhileRouterIsAway(s *site) {
 		return err
 	}))
 	require.Equal(s.t, []string{"h2"}, slices.Compact(servers))
+}
+
+// removeWhilePeerRefuses retires h1 while its only peer reports, but takes no call for a few seconds.
+func removeWhilePeerRefuses(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	s.awaitRedirect(h1)
+	if s.control {
+		return
+	}
+	h1.stopRouter(unix.SIGTERM)
+	h2.shell("nft 'table inet busy { chain input { type filter hook input priority 0; tcp dport 6080 reject with tcp reset; }; }'")
+	h2.shellInBackground("sleep 3; nft delete table inet busy")
+	out, status := h1.carom("remove", "--force")
+	require.Zero(s.t, status, out)
+	require.NotContains(s.t, out, "no other host has been told")
 }
