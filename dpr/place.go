@@ -58,7 +58,8 @@ func (pl placer) placeFlow(p *Packet, j *job) placement {
 		return placement{outcome: delayed}
 	}
 	// The host has failed open. A router that keeps crashing must not make the clients wait anew with each start.
-	if at := pl.placeBalanced(p, j); at.outcome != delayed {
+	// Only a host that would refuse them lets them wait on, as a backup does until it knows the primary hosts.
+	if at := pl.placeBalanced(p, j); at.outcome != delayed || pl.balancer.LocalExcluded {
 		return at
 	}
 	return placement{peer: ThisHost}

@@ -388,6 +388,8 @@ func TestExcludedHostServesNobody(t *testing.T) {
 		require.Equal(t, map[dpr.Proto]string{dpr.TCP: wasReset, dpr.UDP: dropped}[v.proto()], v.dial())
 		v.setCandidates(map[string]string{"h2": "awaited"}, bar)
 		require.Equal(t, dropped, v.dial())
+		v.setCandidates(map[string]string{"h2": "awaited"}, bar, func(r *choice.Constraints) { r.Starting = true })
+		require.Equal(t, dropped, v.dial(), "a router that has started too late refuses nobody for that")
 	})
 }
 
