@@ -32,8 +32,9 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	}
 	f.Service = service.Name
 	f.QUIC = service.activeBalancer().QUIC
+	isListing := f.Proto == UDP && f.Peer != ThisHost && !f.IsInherited
 	formerHost := NoPeer
-	if f.Proto == UDP && f.Peer != ThisHost {
+	if isListing {
 		var isBest bool
 		formerHost, isBest = e.listings.add(f, e.clock(now))
 		if !isBest {
@@ -46,8 +47,15 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 		f.Idle = max(f.Idle, min(f.ClientIdle, timeouts.Flow-timeouts.New))
 	}
 	placingFor := e.firstPlacement.age(e.clock(now))
-	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, placingFor) }
-	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
+	isTaken := true
+	ok = e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, func(known *FlowRecord) bool {
+		isTaken = f.replaces(known, formerHost, placingFor)
+		return isTaken
+	})
+	if isListing && isTaken && ok {
+		e.listings.noteSource(f)
+	}
+	return ok
 }
 
 // HoldDatagrams replaces the list of frontends at which the datagrams of unknown flows are dropped, since AddFlow may
@@ -71,8 +79,9 @@ func (e *Engine) hasRoomToSpare() bool {
 // BPF's clock ticks about once a second.
 const idleTolerance = 2 * time.Second
 
-// replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or NoPeer. placingFor is the time since this engine placed its first UDP flow.
+// replaces reports whether a new record is to replace the one that this host has. formerHost is the peer from whose worse
+// listing this host has learnt of a UDP flow, or NoPeer.
+// placingFor is the time since this engine placed its first UDP flow.
 func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, placingFor time.Duration) bool {
 	if f.Peer == ThisHost || f.Peer == known.Peer {
 		return false
@@ -150,6 +159,9 @@ type listing struct {
 	seenReply   bool
 	isUnreplied bool          // a flow that only an earlier router has seen answered has neither flag
 	lastSent    time.Duration // when the client's last datagram got there
+	// source is the peer whose listing has become the flow's record. It is NoPeer if this host has a record of its own,
+	// which is better evidence than a comparison of listings.
+	source PeerID
 }
 
 // isBetterThan reports whether a listing is more likely than another to be that of the flow's session.
@@ -163,9 +175,8 @@ func (l listing) isBetterThan(other listing) bool {
 	return l.lastSent > other.lastSent
 }
 
-// add notes that a peer lists a flow, and reports whether that is the best listing so far. former is the peer whose
-// listing was that before, or NoPeer.
-func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest bool) {
+// add notes that a peer lists a flow, and reports whether that is the best listing so far. It also returns the source.
+func (l *listings) add(f *FlowRecord, now time.Duration) (source PeerID, isBest bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := listing{peer: f.Peer, seenReply: f.SeenReply, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
@@ -177,9 +188,20 @@ func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest 
 	if l.byFlow == nil {
 		l.byFlow = make(map[FlowKey]listing)
 	}
+	next.source = best.source
 	l.byFlow[f.FlowKey] = next
 	l.lastAdd = now
-	return best.peer, true
+	return best.source, true
+}
+
+// noteSource notes that a peer's listing has become its flow's record.
+func (l *listings) noteSource(f *FlowRecord) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if best, isListed := l.byFlow[f.FlowKey]; isListed {
+		best.source = f.Peer
+		l.byFlow[f.FlowKey] = best
+	}
 }
 
 // expire forgets all listings once the syncs are over.

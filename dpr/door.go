@@ -133,6 +133,8 @@ type flowRecord struct {
 	ClientIdle time.Duration
 	// IsSession says that the client of an offloaded UDP flow has sent more datagrams than a lookup takes.
 	IsSession bool
+	// IsInherited says that the record is from an earlier router of this host, and not from a peer.
+	IsInherited bool
 	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no
 	// flows.
 	IsFirstNews bool

@@ -181,6 +181,12 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 10 * time.Second})
 		f.requireHost(l2Peer)
 	},
+	"not even if the present host's new router has yet to see a reply": func(f *flowHistory) {
+		f.begin(l2Peer, 2)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.requireHost(l2Peer)
+	},
 	"nor do two former hosts": func(f *flowHistory) {
 		f.begin(0, 2)
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})

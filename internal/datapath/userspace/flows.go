@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -42,7 +43,8 @@ type Flows struct {
 	hasInherited bool // Load has found flows
 	ownSessions  int  // how many of those are UDP sessions that are neither redirected nor translated
 	// wasAway says that the kernel may have served new UDP flows by itself, since the engine last adopted them.
-	wasAway atomic.Bool
+	wasAway      atomic.Bool
+	firstRestore sync.Once
 }
 
 // NewFlows returns the flows of a kernel. The packet loop uses fastPath, and all others slowPath.
@@ -97,7 +99,11 @@ func (d *Flows) Prepare(s datapath.State) {
 }
 
 // Restore gives the engine the loaded flows that depend on the peers, which it and the kernel know by now.
-func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, time.Now()) }
+func (d *Flows) Restore(peers []dpr.Peer) {
+	d.journal.restore(d.Engine, peers, time.Now())
+	// The engine must know this host's own sessions before a sync, in which their former hosts may list them.
+	d.firstRestore.Do(d.adoptAnswered)
+}
 
 // AdoptConnections gives the engine the connections that have bypassed it, except those from this host's own
 // addresses. It returns how many connections the host has, at any port.

@@ -41,6 +41,8 @@ type restartingHost struct {
 	countingTuples
 	leases, answered expiringSet
 	engine           *dpr.Engine
+	flows            *Flows
+	peers            []dpr.Peer
 }
 
 func (h *restartingHost) Leases() (steer.TimesLeft, error) { return h.leases.list(), nil }
@@ -69,7 +71,8 @@ func (h *restartingHost) startRouter(t *testing.T) {
 	require.NoError(t, engine.Control().SetPeers(peers))
 	flows.Prepare(datapath.State{Peers: peers})
 	flows.Restore(peers)
-	flows.adoptAnswered()
+	h.flows = flows
+	h.peers = peers
 	h.engine = engine
 }
 
@@ -122,6 +125,57 @@ func TestRestartsRenewNoUDPFlow(t *testing.T) {
 					require.Empty(t, h.has)
 				})
 			}
+		})
+	}
+}
+
+// hear makes another peer known to the router.
+func (h *restartingHost) hear(t *testing.T, name string) {
+	h.peers = append(h.peers, dpr.Peer{Name: name})
+	require.NoError(t, h.engine.Control().SetPeers(h.peers))
+	h.flows.Prepare(datapath.State{Peers: h.peers})
+	h.flows.Restore(h.peers)
+}
+
+// A session has left b a minute ago, when b's server restarted. b still lists it in each sync.
+func TestRestartReturnsNoSessionToItsFormerHost(t *testing.T) {
+	session := dpr.FlowKey{Client: udpClient, Frontend: ownFrontend}
+	for name, tt := range map[string]struct {
+		server       string
+		isHeardFirst bool // the new router knows c before it syncs with b
+	}{
+		"this host serves it": {server: ""},
+		"c serves it":         {server: "c", isHeardFirst: true},
+		"c is heard late":     {server: "c"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := &restartingHost{leases: expiringSet{}, answered: expiringSet{}}
+			h.has = map[steer.Tuple]uint32{}
+			syncWith := func(peer string, idle time.Duration) {
+				e := h.engine.Control()
+				e.AddFlow(&dpr.FlowRecord{
+					Proto: dpr.UDP, FlowKey: session, State: flowstate.UDPFlow, Peer: e.PeerID(peer), SeenReply: true, ClientIdle: idle,
+				}, time.Now())
+			}
+			h.startRouter(t)
+			h.hear(t, "c")
+			if tt.server == "" {
+				h.answered[session] = time.Now().Add(udpTimeouts.UDP)
+			} else {
+				syncWith(tt.server, 0)
+			}
+
+			h.startRouter(t)
+			if tt.isHeardFirst {
+				h.hear(t, "c")
+			}
+			syncWith("b", time.Minute)
+			if !tt.isHeardFirst {
+				h.hear(t, "c")
+			}
+			flows := slices.Collect(h.engine.Control().DescribeFlows(time.Now()))
+			require.Len(t, flows, 1)
+			require.Equal(t, tt.server, flows[0].Peer)
 		})
 	}
 }
