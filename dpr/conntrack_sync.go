@@ -17,8 +17,9 @@ import (
 // AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
 // Relayed if the flow is translated. Of a UDP flow, also set Idle and Unreplied, and if a peer serves it,
-// ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
-// there is no such service or peer, if another flow has the inner tuple, or if there is no room.
+// ClientIdle, SeenReply, IsInherited and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow
+// fails if there is no such service or peer, if another flow has the inner tuple, if there is no room, or if a Steering
+// refuses the flow.
 func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)
@@ -146,8 +147,8 @@ func (f *FlowRecord) isSettled() bool {
 const listingTime = 30 * time.Second
 
 // listings remember which peers have lately listed which UDP flows. A flow that has moved is still listed by its former
-// host, and that host's list may come first. The flow's own record cannot tell, since the client's next datagram renews
-// it.
+// host, and that host's list may come first. The record that stems from that list cannot tell, since the client's next
+// datagram renews it.
 type listings struct {
 	mu      sync.Mutex
 	byFlow  map[FlowKey]listing

@@ -107,7 +107,7 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 }
 
 // retirementPatience is for how long Remove tries again, if peers report but none takes its call.
-const retirementPatience = 10 * time.Second
+const retirementPatience = 15 * time.Second
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
 func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.Target, err error) {

@@ -408,7 +408,7 @@ func removeWhilePeerRefuses(s *site) {
 	}
 	h1.stopRouter(unix.SIGTERM)
 	h2.shell("nft 'table inet busy { chain input { type filter hook input priority 0; tcp dport 6080 reject with tcp reset; }; }'")
-	h2.shellInBackground("sleep 3; nft delete table inet busy")
+	h2.shellInBackground("sleep 3; nft delete table inet busy; exec sleep 600")
 	out, status := h1.carom("remove", "--force")
 	require.Zero(s.t, status, out)
 	require.NotContains(s.t, out, "no other host has been told")
