@@ -345,6 +345,7 @@ func (r *router) Run(ctx context.Context) error {
 
 	// An abandoned packet loop may still be using the engine.
 	if !errors.Is(packetLoopErr, panics.ErrAbandoned) {
+		r.templates.Save()
 		err = errors.Join(err, r.engine.Close())
 	}
 	cause := context.Cause(working)

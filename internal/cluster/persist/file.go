@@ -41,8 +41,9 @@ func (k *Keeper) Restore() {
 	}
 }
 
-// save replaces the file, unless it has yet to be read. If there are no templates, it removes the file.
-func (k *Keeper) save() {
+// Save replaces the file, unless it has yet to be read. If there are no templates, it removes the file. Run calls it
+// regularly. Call it once more after Run, when the engine has got its last packet, since it binds clients until then.
+func (k *Keeper) Save() {
 	if !k.restored.Load() {
 		return
 	}

@@ -53,11 +53,12 @@ func runKeeper(t *testing.T, file string, bound ...choice.Template) ([]choice.Te
 	go func() { ended <- k.Run(ctx) }()
 	time.Sleep(3 * time.Second)
 	synctest.Wait()
-	for i := range bound { // so late that only the stop saves them
-		engine.Control().MergeTemplate(&bound[i], time.Now())
-	}
 	stop()
 	require.NoError(t, <-ended)
+	for i := range bound { // while the router takes its leave
+		engine.Control().MergeTemplate(&bound[i], time.Now())
+	}
+	k.Save()
 	return slices.Collect(engine.Control().Templates(time.Now())), log.String()
 }
 

@@ -128,7 +128,6 @@ func (k *Keeper) Run(ctx context.Context) error {
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCopiesTimeout+k.travelTime())
 			defer cancel()
 			k.sendCopies(last)
-			k.save()
 			return nil
 		}
 		for s := k.state.Load(); len(s.Persistence) > 0 && ctx.Err() == nil; s = k.state.Load() {
@@ -166,7 +165,7 @@ func (k *Keeper) renew(s *State) {
 	if !k.listed.IsZero() {
 		k.engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
 	}
-	k.save()
+	k.Save()
 	k.listed = began
 	k.listAt = began.Add(pauseFactor * time.Since(began))
 	k.listedIn = *s

@@ -79,10 +79,13 @@ func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.A
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout+k.travelTime())
 	defer cancel()
 	var groups []templateGroup
+	asked := time.Now()
 	if err := k.call(ctx, peer, pathListTemplates, addrs, &groups); err != nil {
 		return err
 	}
-	k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(addrs, a) })
+	// The copies are dated as early as possible. Otherwise their way there and back would make them seem newer than a
+	// move that has followed them.
+	k.mergeTemplates(groups, time.Since(asked), func(a netip.Addr) bool { return subnet.Covered(addrs, a) })
 	return nil
 }
 
