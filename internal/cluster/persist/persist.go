@@ -128,6 +128,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCopiesTimeout+k.travelTime())
 			defer cancel()
 			k.sendCopies(last)
+			k.Save() // The router may be killed while it takes its leave.
 			return nil
 		}
 		for s := k.state.Load(); len(s.Persistence) > 0 && ctx.Err() == nil; s = k.state.Load() {
