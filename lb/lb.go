@@ -203,17 +203,19 @@ type Snapshot struct {
 	// the age of reports need it to know their current age. 0 means unknown.
 	// An engine sets it in the snapshots that it passes to policies.
 	Taken time.Duration
-	// Excluded says in words, by ID, why hosts are not eligible. It is for explaining a choice to
-	// people, and may be nil.
+	// Excluded (not promised) says in words, by ID, why hosts are not eligible. Package dpr/node sets it, to explain
+	// a choice to people. It may be nil.
 	Excluded map[string]string
 	// Watch keeps the hosts' Notices up to date, and is nil if they have none. A picker that reads them calls
 	// it before each choice. Peers push their counts only while it is being called, so other policies and
 	// idle entry hosts cause no traffic. It follows the rules of Pick.
 	Watch func()
 	// Persistent says that the service binds clients to hosts, so that the policy is asked only about new clients.
+	// Package dpr/node sets it. It is experimental.
 	Persistent bool
 	// Memory is the same in all snapshots of a service, so a policy that is a plain value can keep state there. Use a key
 	// of a type of your own, as with context.WithValue. Package dpr/node sets it; elsewhere it may be nil.
+	// It is experimental.
 	Memory *sync.Map
 }
 
@@ -264,9 +266,6 @@ type Choice struct {
 	// Host is the index of the chosen host in the snapshot, for Redirect. It is never the local host: use
 	// Serve for that.
 	Host int
-	// Fetch says that the host does not have the flow's object, and must fetch it before it can serve. The
-	// host's server is not told; it sees only the frontend that the client dialled.
-	Fetch bool
 }
 
 // A Policy builds pickers. Some policies keep state between snapshots. These are used by pointer, and each
@@ -321,6 +320,7 @@ func (pick PickerFunc) Pick(f Flow, now time.Duration) Choice { return pick(f, n
 
 // A QuotaPicker is a Picker that can tell in advance how many connections the local host will serve: its
 // local quota. The BPF datapath passes that many to the local stack without a detour through the engine.
+// It is experimental: it may change in any release.
 type QuotaPicker interface {
 	Picker
 	// LocalQuota returns how many of the next connections Pick would serve locally, whatever their flows are,

@@ -12,7 +12,7 @@ import (
 // other field, so a new one cannot seem to change without an effect.
 var (
 	changeableFields = []string{"Services", "Peers", "Keys", "Weight", "AliasPrefixes", "Timeouts"}
-	inheritedFields  = []string{"Logger", "Resources", "Handler", "TemplateFile", "NoSocket", "RequireRouter", "BeforeAttach", "MoveAddr"}
+	inheritedFields  = []string{"Logger", "Resources", "Handler", "PersistenceFile", "NoSocket", "RequireRouter", "BeforeAttach", "MoveAddr"}
 )
 
 func (c *Config) field(name string) reflect.Value { return reflect.ValueOf(c).Elem().FieldByName(name) }

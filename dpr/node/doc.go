@@ -30,8 +30,8 @@
 // clients, and its peers redirect nothing to it. When it stops, it undoes all changes to the host, except for
 // what open connections still need; see Config.Pin.
 //
-// [Check], [SuppressResets] and [Remove] are for programs that manage a host while no node runs on it: before
-// a start, during a boot, and when it leaves the cluster for good.
+// [Check] and [Remove] are for programs that manage a host while no node runs on it: before
+// a start, and when it leaves the cluster for good.
 package node
 
 // Where to start reading:

@@ -223,7 +223,8 @@ func (ns namespace) dialer(dial dialFunc) dialFunc {
 	}
 }
 
-// SuppressResets keeps a booting host from resetting the connections that it had redirected, and that its peers
+// SuppressResets (not promised) is for the command "carom guard".
+// It keeps a booting host from resetting the connections that it had redirected, and that its peers
 // still serve. An nftables rule drops the resets that leave this host from the TCP ports of cfg.Services, so clients
 // repeat their packets. That ends when a node here has learnt its connections from its peers, or after limit.
 //

@@ -227,7 +227,7 @@ func (r *router) initParts(first *setup) (err error) {
 	r.flows = flowsync.New(r.engine, r.parts.Datapath, r.parts.Replies, r.channel.Call, log)
 	confirmTimeout := max(joinPeriods*r.cfg.Period, probe.MaxRoundTrip*4/3) // a distant host must be able to accept the call
 	r.caller = &peerCaller{table: r.table, call: r.channel.Call, timeout: confirmTimeout, log: log}
-	r.templates = persist.New(r.engine, r.flows.Connections, r.channel.Call, r.cfg.TemplateFile, log)
+	r.templates = persist.New(r.engine, r.flows.Connections, r.channel.Call, r.cfg.PersistenceFile, log)
 	if err := r.parts.Tunnel.SetKeys(r.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}

@@ -11,7 +11,7 @@ import (
 
 // Holders sends a connection to a host that holds the requested object; see [lb.Flow.Object]. If several do,
 // it chooses the one with the most room, as [ResourceLoad] measures it. If no holder has room, Fallback
-// chooses a host that must fetch the object, and the choice says so; see [lb.Choice.Fetch].
+// chooses a host that must fetch the object. Its server learns of that from the client's request.
 // Distant holders get only the [Spillover].
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video Servers", ICDCS 1997.
@@ -35,8 +35,6 @@ func (p Holders) Build(s *lb.Snapshot) lb.Picker {
 	return &holders{
 		best:     withSpillover(s, amongHolders),
 		fallback: p.Fallback.Build(s),
-		hosts:    s.Hosts,
-		self:     s.Self(),
 	}
 }
 
@@ -53,22 +51,13 @@ func validateInner(field string, p lb.Policy) error {
 type holders struct {
 	best     lb.Picker
 	fallback lb.Picker
-	hosts    []lb.Host
-	self     int
 }
 
 func (p *holders) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	if c := p.best.Pick(f, now); c.Action != lb.Refuse {
 		return c
 	}
-	c := p.fallback.Pick(f, now)
-	host := p.self
-	if c.Action == lb.Redirect {
-		host = c.Host
-	}
-	isInSnapshot := 0 <= host && host < len(p.hosts)
-	c.Fetch = c.Action != lb.Refuse && isInSnapshot && !hasObject(&p.hosts[host], f.Object)
-	return c
+	return p.fallback.Pick(f, now)
 }
 
 // bestHolder chooses the holder with the most room, and refuses a connection if none has room.

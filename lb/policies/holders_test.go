@@ -36,11 +36,10 @@ func TestHolders(t *testing.T) {
 		{"the only holder", holdersSnapshot(0, [3]float32{0, .5, .1}, []uint64{1}, []uint64{1, 7}, []uint64{2}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
 		{"the holder with most room", holdersSnapshot(0, [3]float32{0, .5, .4}, []uint64{}, []uint64{7}, []uint64{5, 7, 9}), lb.Choice{Action: lb.Redirect, Host: 2}, 7},
 		{"here", holdersSnapshot(0, [3]float32{.2, .2, .2}, nil, nil, nil), lb.Choice{}, 7},
-		{"holders are full: fetch elsewhere", holdersSnapshot(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 2, Fetch: true}, 7},
-		{"nobody holds it: fetch here", holdersSnapshot(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{Fetch: true}, 7},
+		{"holders are full: fetch elsewhere", holdersSnapshot(0, [3]float32{.5, 1, .1}, []uint64{}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 2}, 7},
+		{"nobody holds it: fetch here", holdersSnapshot(0, [3]float32{.1, .5, .5}, []uint64{}, []uint64{}, []uint64{}), lb.Choice{}, 7},
 		{"all are full", holdersSnapshot(0, [3]float32{1, 1, 1}, []uint64{7}, []uint64{7}, []uint64{}), lb.Choice{Action: lb.Refuse}, 7},
-		{"only this host holds it, and is full", holdersSnapshot(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 1, Fetch: true}, 7},
-		{"what is refused is not fetched", holdersSnapshot(0, [3]float32{1, 1, 1}, []uint64{}, nil, nil), lb.Choice{Action: lb.Refuse}, 7},
+		{"only this host holds it, and is full", holdersSnapshot(0, [3]float32{1, .1, .5}, []uint64{7}, []uint64{}, []uint64{}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
 		{"a router that serves nothing", holdersSnapshot(-1, [3]float32{.1, .5, .5}, []uint64{1}, []uint64{7}, []uint64{1}), lb.Choice{Action: lb.Redirect, Host: 1}, 7},
 	}
 	for _, tt := range tests {
@@ -59,7 +58,7 @@ func TestHoldersCount(t *testing.T) {
 		require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 1}, p.Pick(lb.Flow{Object: 7}, 0))
 		counter(s.Hosts[1].Live).Add(1)
 	}
-	require.Equal(t, lb.Choice{Fetch: true}, p.Pick(lb.Flow{Object: 7}, 0))
+	require.Equal(t, lb.Choice{}, p.Pick(lb.Flow{Object: 7}, 0))
 }
 
 func TestHoldersNeedAPolicy(t *testing.T) {

@@ -83,7 +83,7 @@ const (
 // New starts a cluster of 1 to 250 hosts, on which no server runs yet: call Listen on each node, and then
 // [Cluster.WaitReady]. New fails the test if cfg has a mistake, or allows no router. The cluster ends with the test.
 //
-// Each host gets cfg with its own ID, Addr and Peers, and without Transport, TUN, TemplateFile and the services' Addrs.
+// Each host gets cfg with its own ID, Addr and Peers, and without Transport, TUN, PersistenceFile and the services' Addrs.
 // If cfg.Addr is an IPv6 address, the cluster uses IPv6. By default there is a key, Period is 100 ms, MaxFlows is
 // 4096, and each host's log is printed if the test fails.
 func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
@@ -131,7 +131,7 @@ func adapt(cfg node.Config) node.Config {
 	cfg.Peers = nil
 	cfg.Transport = nil
 	cfg.TUN = nil
-	cfg.TemplateFile = ""
+	cfg.PersistenceFile = ""
 	cfg.Period = cmp.Or(cfg.Period, 100*time.Millisecond)
 	cfg.MaxFlows = cmp.Or(cfg.MaxFlows, 4096)
 	if len(cfg.Keys) == 0 {

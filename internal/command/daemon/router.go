@@ -75,7 +75,7 @@ func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slo
 	s.Resources = newResources()
 	s.NoSocket = true
 	r.policies = r.keepPolicies(s)
-	s.TemplateFile = templateFile(s.Socket)
+	s.PersistenceFile = persistenceFile(s.Socket)
 	s.BeforeAttach = func() error { return r.listeners.open(s, nil) }
 	if s.Transport != nil {
 		s.Transport = reports.Opener(r.listeners.newGossip)

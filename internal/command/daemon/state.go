@@ -13,8 +13,8 @@ import (
 // a reboot ends it.
 func drainFile(socket string) string { return socket + ".drain" }
 
-// templateFile returns where the bindings of persistent clients outlive the router, in the same way.
-func templateFile(socket string) string { return socket + ".templates" }
+// persistenceFile returns where the bindings of persistent clients outlive the router, in the same way.
+func persistenceFile(socket string) string { return socket + ".templates" }
 
 // saveDrain keeps a drain for the next router with this socket. The zero Drain removes the file.
 func saveDrain(socket string, what status.Drain) error {
@@ -32,7 +32,7 @@ func RemoveState(socket string) error {
 	if info, err := os.Lstat(socket); err == nil && info.Mode().Type() == fs.ModeSocket {
 		socketErr = os.Remove(socket)
 	}
-	return errors.Join(socketErr, removeIfPresent(drainFile(socket)), removeIfPresent(templateFile(socket)))
+	return errors.Join(socketErr, removeIfPresent(drainFile(socket)), removeIfPresent(persistenceFile(socket)))
 }
 
 func removeIfPresent(file string) error {

@@ -177,7 +177,7 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 		configure := c.configure
 		c.configure = func(m *machine, cfg *node.Config) {
 			configure(m, cfg)
-			cfg.TemplateFile = filepath.Join(dir, m.name())
+			cfg.PersistenceFile = filepath.Join(dir, m.name())
 		}
 		c.restartAll(0)
 		first := c.visit()
