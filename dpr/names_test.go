@@ -12,5 +12,5 @@ import (
 // A configuration with defaults must not print as if something were wrong.
 func TestZeroValuesPrintWhatTheyMean(t *testing.T) {
 	require.Equal(t, "tcp", fmt.Sprint(dpr.Service{}.Proto))
-	require.Equal(t, "no mode", fmt.Sprint(dpr.Config{}.Mode))
+	require.Equal(t, "auto", fmt.Sprint(dpr.Config{}.Mode))
 }

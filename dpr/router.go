@@ -36,9 +36,9 @@ type Router struct {
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
 	Heartbeat func(now time.Time)
-	// OnBacklog, if not nil, is called before Heartbeat if packets have lately been waiting at Stack for
-	// a second on end. For five seconds after that, 200 ms are enough. A burst that is over sooner does not count.
-	// Use it to let the kernel serve new connections.
+	// OnBacklog (not promised) is for package node, which then lets the kernel serve new connections. If it is not nil,
+	// it is called before Heartbeat if packets have lately been waiting at Stack for a second on end. For five seconds
+	// after that, 200 ms are enough. A burst that is over sooner does not count.
 	OnBacklog func(now time.Time)
 }
 
@@ -111,7 +111,7 @@ func (r *Router) validate() error {
 	case r.Network == nil:
 		return errors.New("dpr: Router.Network is nil, so the servers' replies would be lost: give it a Writer that leads to the clients, such as a Socket of package raw")
 	case r.Tunnel == nil && r.Engine.cfg.Mode > L2:
-		return fmt.Errorf("dpr: Router.Tunnel is nil, but Config.Mode sends packets %v: give it a tunnel, such as an Uplink of package gue", r.Engine.cfg.Mode)
+		return fmt.Errorf("dpr: Router.Tunnel is nil, but Config.Mode sends packets by %v: give it a tunnel, such as an Uplink of package gue", r.Engine.cfg.Mode)
 	}
 	return nil
 }
@@ -145,7 +145,7 @@ func (r routerDevices) modeTo(peer PeerID) ForwardingMode {
 func (r routerDevices) setPeers(peers []Peer) (err error) {
 	for _, p := range peers {
 		if r.out[outputOf(&Packet{Verdict: ToPeer, Mode: p.Mode})] == nil {
-			return fmt.Errorf("dpr: no device of the Router reaches peer %q %v: give it a Network of package raw, or a Tunnel, to suit Config.Mode", p.Name, p.Mode)
+			return fmt.Errorf("dpr: no device of the Router reaches peer %q by %v: give it a Network of package raw, or a Tunnel, to suit Config.Mode", p.Name, p.Mode)
 		}
 	}
 	for _, d := range []Writer{r.Stack, r.Network, r.Tunnel} {

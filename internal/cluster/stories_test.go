@@ -110,7 +110,7 @@ func (h *host) shownState(o *host) string {
 	return ""
 }
 
-func TestAllHostsShowATakenOverHostAsMissing(t *testing.T) {
+func TestAllHostsShowATakenOverHostAsUnreachable(t *testing.T) {
 	s := newStory(t, 8)
 	off := s.hosts[0]
 	stopped := s.hosts[1]

@@ -12,7 +12,7 @@ import (
 type drainRequest struct {
 	status.Drain
 	// By is the host that made the request. HTTP clients may leave it empty.
-	By string `json:"by"`
+	By string `json:"requested_by"`
 }
 
 // drainMessages has the log's message for each kind of drain.

@@ -26,7 +26,7 @@ type GroupKey struct {
 	// SeenReply, Unreplied and ClientIdle are those of dpr.FlowRecord, and only for UDP. ClientIdle is in seconds.
 	SeenReply  bool `json:"replied,omitempty"`
 	Unreplied  bool `json:"unreplied,omitempty"`
-	ClientIdle int  `json:"idle,omitempty"`
+	ClientIdle int  `json:"client_idle_seconds,omitempty"`
 }
 
 func groupFlows(flows []dpr.FlowRecord) (list []Group) {

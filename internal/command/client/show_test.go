@@ -50,7 +50,7 @@ bad   start                  2
 // All hosts list an address, and only one has it.
 func TestStatusBesideVRRP(t *testing.T) {
 	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
-	broken := []inspect.Path{{Service: "web", Frontend: netip.AddrPortFrom(vip[0], 80), Mode: "unreached", Why: "blocked"}}
+	broken := []inspect.Path{{Service: "web", Frontend: netip.AddrPortFrom(vip[0], 80), Mode: inspect.NoMode, Why: "blocked"}}
 	hosts := []inspect.Host{
 		{ID: "a", Paths: map[string][]inspect.Path{"b": broken}}, {ID: "b", Lacks: vip, Paths: map[string][]inspect.Path{"c": broken}}, {ID: "c", Lacks: vip},
 	}

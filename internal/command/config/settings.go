@@ -278,11 +278,12 @@ func readPorts(f *section, service *node.Service) {
 }
 
 func parsePath(text string) (dpr.ForwardingMode, error) {
-	mode, ok := map[string]dpr.ForwardingMode{"auto": dpr.NoPath, "link": dpr.L2, "tunnel": dpr.Tunnel, "tunnel-and-back": dpr.TunnelAndBack}[text]
-	if !ok {
-		return mode, errors.New("give auto, link, tunnel or tunnel-and-back")
+	for _, mode := range []dpr.ForwardingMode{dpr.NoPath, dpr.L2, dpr.Tunnel, dpr.TunnelAndBack} {
+		if text == mode.String() {
+			return mode, nil
+		}
 	}
-	return mode, nil
+	return dpr.NoPath, errors.New("give auto, link, tunnel or tunnel-and-back")
 }
 
 // readWeight returns the weight, or nil if the field is missing.

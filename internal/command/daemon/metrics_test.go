@@ -504,7 +504,7 @@ func TestTakeoverIsShown(t *testing.T) {
 		s.advance(10)
 		require.Contains(t, scrape(t, s.registry), "carom_takeovers 1\n")
 		view := s.cluster()
-		require.Equal(t, "missing", view.Hosts[1].State)
+		require.Equal(t, "unreachable", view.Hosts[1].State)
 		at := view.Addresses[slices.IndexFunc(view.Addresses, func(a inspect.Address) bool { return a.Owner == "b" })]
 		require.Regexp(t, "^silent for ", at.Why)
 		require.WithinDuration(t, time.Now(), at.Since, 10*testPeriod)

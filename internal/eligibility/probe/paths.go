@@ -47,7 +47,7 @@ const (
 	// A peer may report an address of its configuration without having it.
 	whySharedNoReply = "no reply comes from the frontend, which both hosts list: one of them does not have it now," +
 		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
-	whyFixedMode = "no reply comes %v, and the configuration allows no other forwarding mode: unblock that one, or remove path;" +
+	whyFixedMode = "no reply comes by %v, and the configuration allows no other forwarding mode: unblock that one, or remove path;" +
 		" a frontend on another network must also be in the peer's alias_prefixes"
 )
 

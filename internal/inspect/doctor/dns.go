@@ -19,11 +19,11 @@ import (
 // from NAT or VRRP.
 type Description struct {
 	Time    time.Time      `json:"time"`
-	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
-	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
-	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
-	MTU     map[string]int `json:"mtu"`     // that of its route to each peer
-	Loss    map[string]int `json:"loss"`    // in percent, for the peers whose paths are lossy
+	Has     []netip.Prefix `json:"interface_addrs"` // the addresses of its interfaces
+	Lists   []netip.Addr   `json:"frontends"`       // those of its services, whether it has them or not
+	Targets []netip.Addr   `json:"report_targets"`  // where it sends its reports; none with gossip
+	MTU     map[string]int `json:"mtu_bytes"`       // that of its route to each peer
+	Loss    map[string]int `json:"loss_percent"`    // in percent, for the peers whose paths are lossy
 
 	Settings []status.CommonSetting   `json:"settings"`
 	DryRuns  map[string]status.DryRun `json:"dry_runs"` // by service, for those that it can serve

@@ -25,7 +25,7 @@ import (
 type Finding struct {
 	Host  string `json:"host"` // the one that checked; empty for a comparison of all hosts
 	Peer  string `json:"peer,omitempty"`
-	What  string `json:"what"`
+	What  string `json:"check"`
 	Level string `json:"level"`          // ok, note (it works, but could be better), or bad
 	Text  string `json:"text,omitempty"` // what is wrong, and how to fix it
 	// Presence is what the check has shown about the peer itself, if anything.

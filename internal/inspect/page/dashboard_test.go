@@ -52,7 +52,7 @@ func testDashboard(t *testing.T, b *browser) {
 		const open = [...document.querySelectorAll('#rows .connections output')].map(e => e.textContent)
 		return open[1] === '–' && document.querySelector('#headline').textContent.endsWith(' ' + (+open[0] + +open[2] + +open[3]) + ' connections')
 	})()`), "the missing host leaves the total")
-	require.Equal(t, "Gets nothing: it is unreachable.", value[string](tab, "document.querySelector('[data-state=missing] .why').textContent"))
+	require.Equal(t, "Gets nothing: it is unreachable.", value[string](tab, "document.querySelector('[data-state=unreachable] .why').textContent"))
 	require.Equal(t, "dialled2,550served900", value[string](tab, "document.querySelector('#rows .shares').textContent"))
 }
 

@@ -51,8 +51,8 @@ var attackSituations = []situation{
 type hostStatus struct {
 	ID    string
 	Paths map[string][]struct {
-		Way string
-		MTU int `json:"mtu_bytes"`
+		Mode string
+		MTU  int `json:"mtu_bytes"`
 	}
 	Exclusions []struct {
 		Host   string
@@ -123,7 +123,7 @@ func forgeHandshakes(s *site) {
 		v := h1.readStatus()
 		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.NoCompletion, eligibility.NoReplies, eligibility.TooQuick))
 		for _, peer := range []string{"h2", "h3"} {
-			require.Equal(s.t, "by link", v.Paths[peer][0].Way, peer)
+			require.Equal(s.t, "link", v.Paths[peer][0].Mode, peer)
 		}
 		require.NotZero(s.t, h1.readMetric("carom_connections_relayed_total"), "the repeats have reached the engine")
 	}
@@ -156,7 +156,7 @@ func fakePeerFailures(s *site) {
 	await(s.t, "the attacker has changed the paths", func() (string, bool) {
 		v := h1.readStatus()
 		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake), "the peers have replied to it")
-		return fmt.Sprint(v), v.Paths["h2"][0].Way != "by link" && v.Paths["h3"][0].Way != "by link"
+		return fmt.Sprint(v), v.Paths["h2"][0].Mode != "link" && v.Paths["h3"][0].Mode != "link"
 	})
 	s.requireShareOfPeers(h1)
 

@@ -26,7 +26,7 @@ var collisionSituations = []situation{
 		s.shellOnAll("for n in 1 2 3; do [ $n = @ ] || ip route add 198.51.100.$n via 198.51.100.254; done")
 	}}.situation(),
 	// All hosts serve, and none may send from another's address.
-	collisions{name: "all-back", path: "by tunnel and back", arrange: func(s *site) {
+	collisions{name: "all-back", path: "by tunnel-and-back", arrange: func(s *site) {
 		for _, h := range s.hosts {
 			delete(h.config, "weight")
 			require.NoError(s.t, s.lab.DropSpoofed(h.Host))

@@ -34,7 +34,7 @@ var handshakeSituations = []situation{
 		},
 		play: func(s *site) {
 			if !s.control {
-				s.host(1).awaitLine("status", "Paths between hosts: 4 by tunnel and back.")
+				s.host(1).awaitLine("status", "Paths between hosts: 4 by tunnel-and-back.")
 			}
 			s.dialMany(s.host(1), 12, s.hold)
 		},

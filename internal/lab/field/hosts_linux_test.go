@@ -152,7 +152,7 @@ var hostSituations = []situation{
 			holdConnections(s)
 			s.dialMany(s.host(2), 12, s.hold)
 			if h1 := s.host(1); !s.control {
-				require.Equal(s.t, "by link", h1.readStatus().Paths["h2"][0].Way)
+				require.Equal(s.t, "link", h1.readStatus().Paths["h2"][0].Mode)
 			}
 		},
 	},

@@ -129,7 +129,7 @@ func TestGuestWireGuard(t *testing.T) {
 		},
 		play: func(s *site) {
 			s.host(1).requireOneWarning("the BPF datapath cannot be used", "wg0")
-			s.host(1).awaitLine("status", "Paths between hosts", "by tunnel and back")
+			s.host(1).awaitLine("status", "Paths between hosts", "by tunnel-and-back")
 			s.dialMany(s.host(1), 8, s.hold)
 			s.dialMany(s.host(2), 8, s.hold)
 		},
