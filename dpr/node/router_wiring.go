@@ -33,9 +33,10 @@ import (
 type wiring struct {
 	*components
 
-	// The router sets these two, and apply passes them on to the datapath.
-	checkpoint []byte // what the next router should know of the cluster
-	isFinal    bool   // no router will adopt the flows
+	// The router sets these three, and apply passes them on to the datapath.
+	checkpoint []byte   // what the next router should know of the cluster
+	takenOver  []string // the peers that this host has taken over, as of the checkpoint
+	isFinal    bool     // no router will adopt the flows
 
 	// The peers were last computed from these.
 	setup    *setup
@@ -108,6 +109,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 		Timeouts:   s.Timeouts,
 		Holds:      holds,
 		Checkpoint: w.checkpoint,
+		TakenOver:  w.takenOver,
 		Final:      w.isFinal,
 	}
 	isUpToDate := !w.failed && reflect.DeepEqual(next, w.applied)
@@ -470,8 +472,8 @@ func (w *wiring) sharedMTUs() map[netip.Addr]int {
 	return mtus
 }
 
-// A checkpoint is what a router leaves with its pinned state. The kernel goes on forwarding to the peers, and for the
-// hosts that were taken over, so the next router must judge these although it may never hear from them.
+// A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
+// hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
 type checkpoint struct {
 	Cluster string           `json:"cluster"`
 	Written time.Time        `json:"written"`
@@ -484,12 +486,22 @@ func encodeCheckpoint(name string, out *cluster.Output) []byte {
 	return text
 }
 
+// listTakenOver returns the IDs of the peers whose addresses this host has.
+func listTakenOver(out *cluster.Output) (ids []string) {
+	for i := range out.Peers {
+		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids
+}
+
 // decodeCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
 func decodeCheckpoint(name string, text []byte, log *slog.Logger) cluster.Event {
 	var saved checkpoint
 	if len(text) > 0 {
 		if err := json.Unmarshal(text, &saved); err != nil {
-			log.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
+			log.Warn("cannot read which peers the last router knew, so the connections that they serve for this host may end", "err", err)
 		}
 	}
 	if saved.Cluster != name {

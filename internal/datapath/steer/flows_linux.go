@@ -229,7 +229,8 @@ func (d *Device) listTimesLeft(flows TimesLeft, set string) error {
 	})
 }
 
-// listSet calls each with the elements that a set has in the tables of this version.
+// listSet calls each with the elements that a set has in the tables of this version. A set that an earlier router did
+// not have yet counts as empty.
 func (d *Device) listSet(set string, each func(f *family, key, attrs []byte)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -241,7 +242,7 @@ func (d *Device) listSet(set string, each func(f *family, key, attrs []byte)) er
 		if state == stamped {
 			err = f.listElements(d.nft, set, func(key, attrs []byte) { each(f, key, attrs) })
 		}
-		if err != nil {
+		if ignoreErrors(err, unix.ENOENT) != nil {
 			return fmt.Errorf("set %s in table %s %s: %w", set, f.name, tableName, err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -636,6 +637,24 @@ func TestRestart(t *testing.T) {
 	require.Equal(t, 1, r.countClsact(t))
 }
 
+func TestCheckpointOutlivesTheRouter(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	const mebibyte = 1 << 20
+	for _, length := range []int{1, maxPieceLen, mebibyte, maxPieceLen + 1, 0} { // A short one replaces a long one.
+		state := defaultState()
+		for i := range length {
+			state.Checkpoint = append(state.Checkpoint, byte(i%251))
+		}
+		require.NoError(t, r.Apply(state))
+		r.stop(t, true)
+		r.open(t, Config{})
+		inherited, err := r.ReadCheckpoint()
+		require.NoError(t, err)
+		require.True(t, slices.Equal(state.Checkpoint, inherited), "%d bytes have become %d", length, len(inherited))
+	}
+}
+
 func TestPeerAddressIsCapturedOnlyOnItsIngress(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
@@ -663,6 +682,7 @@ func TestSavedRulesetLoads(t *testing.T) {
 	r := newTestbed(t, Config{SYNRate: 1000})
 	state := defaultState()
 	state.Holds = map[netip.Addr]time.Time{v4.own: time.Now().Add(time.Hour), wide: time.Now().Add(time.Hour)}
+	state.Checkpoint = []byte(strings.Repeat("of another time", 100))
 	require.NoError(t, r.Apply(state))
 	for _, a := range []addrs{v4, v6} {
 		require.True(t, r.Add(Tuple{dpr.TCP, at(a.client, 1), at(a.own, 80)}, 1<<31))
@@ -704,6 +724,9 @@ func TestSavedRulesetLoads(t *testing.T) {
 	all, err := r.All()
 	require.NoError(t, err)
 	require.Empty(t, all, "saved flows are of another time")
+	checkpoint, err := r.ReadCheckpoint()
+	require.NoError(t, err)
+	require.Empty(t, checkpoint, "and so is a saved checkpoint")
 	require.NoError(t, r.Apply(defaultState()))
 	r.awaitSteering(t)
 	r.expect(t, stack, r.client, r.tcp(at(v4.client, 1), at(v4.own, 80), ack))

@@ -14,11 +14,15 @@ import (
 
 const tableName = "carom"
 
-// versionStamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
-// know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
-// process. Its last byte is the version of the named sets and the chains. A router deletes the tables of another
-// version, with their connections. CHANGELOG.md rules that out after a release, so a new version must then read the old.
-var versionStamp = []byte{0xca, 1, 7}
+// userDataType marks the user data of carom's sets and elements. nft does not know this type, and so neither shows nor
+// saves such data.
+const userDataType = 0xca
+
+// versionStamp is the user data of the sets that a router has made. So tables that were loaded from a file are not
+// mistaken for those of an earlier process. Its last byte is the version of the named sets and the chains. A router
+// deletes the tables of another version, with their connections. CHANGELOG.md rules that out after a release, so a new
+// version must then read the old.
+var versionStamp = []byte{userDataType, 1, 7}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {
@@ -216,8 +220,15 @@ func (t *table) flushSet(name string) {
 	t.queue(unix.NFT_MSG_DELSETELEM, 0, stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name))
 }
 
+// replaceSet makes a set with these elements, or gives them to the set in place of those that it has.
+func (t *table) replaceSet(name string, key nftables.SetDatatype, flags uint32, elements [][]byte) {
+	id := t.addSet(name, key, flags)
+	t.flushSet(name)
+	t.addElements(name, id, elements)
+}
+
 func (t *table) addElements(name string, id uint32, elements [][]byte) {
-	for some := range slices.Chunk(elements, 1000) { // an attribute holds 64 KiB
+	for some := range slices.Chunk(elements, 200) { // An attribute holds 64 KiB, and an element has up to 300 bytes.
 		t.queue(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE,
 			stringAttr(unix.NFTA_SET_ELEM_LIST_SET, name),
 			uint32Attr(unix.NFTA_SET_ELEM_LIST_SET_ID, id),

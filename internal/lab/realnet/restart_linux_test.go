@@ -1,6 +1,7 @@
 package realnet
 
 import (
+	"net/netip"
 	"testing"
 	"time"
 
@@ -112,6 +113,27 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 		require.NoError(t, lasting.echo())
 		w.requireAsNew(t, lasting)
 	})
+}
+
+// The survivor of two hosts has nobody who could tell its next router of the dead one. So it leaves its state in the
+// kernel, although no connection is open.
+func TestIdleSurvivorKeepsItsTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	if !ownProcess(t) {
+		return
+	}
+	w := newWorld(t, false, "a", "b")
+	a, b := w.hosts["a"], w.hosts["b"]
+	everywhere := netip.MustParsePrefix("0.0.0.0/0")
+	require.NoError(t, b.AddRoute(everywhere, w.client.Addr4())) // Its gateway gives the survivor a quorum.
+	configs := w.openPinned(t, nil, func(*node.Config) {})
+	hasTakenOver := func() bool { return len(b.node.Control().Status().Takeovers) == 1 }
+	a.unplug(t)
+	eventually(t, "b takes over", hasTakenOver)
+	b.stop()
+	b.open(t, configs[b])
+	eventually(t, "b takes over again", hasTakenOver)
+	require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 }
 
 // The clients of a dead host are reset even if the entry host's router restarts meanwhile, and so never hears
