@@ -1,6 +1,9 @@
 package eligibility
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
@@ -31,66 +34,56 @@ func findFirstEligible(hosts []Host, verdicts []Verdict) (first *Host) {
 
 func (h *Host) isBackup() bool { return h.Backup > 0 }
 
-// AwaitPrimaries excludes the backup hosts for as long as a primary host may be about to serve, since a router that
-// restarts says nothing about its server. Meanwhile this host is the last resort only if it is a primary one whose
-// server does not fail its check. Otherwise clients wait. Call AwaitPrimaries before [Outages.Evaluate].
-func (p *Outages) AwaitPrimaries(hosts []Host, verdicts []Verdict, now time.Time) {
-	p.backups = p.nextBackupStage(hosts, verdicts, now)
-	if p.backups != backupsHeldBack {
+// HoldBackBackups makes clients wait for whoever has served last, since a router that restarts says nothing about its
+// server. Suppose that h1 has failed, and the first backup h2 serves. While h2's router restarts, the second backup
+// h3 is excluded. This host is then the last resort only if it has h2's place, and its server does not fail its check.
+// Otherwise clients wait. Call HoldBackBackups before [Outages.Evaluate].
+func (p *Outages) HoldBackBackups(hosts []Host, verdicts []Verdict, now time.Time) {
+	if !slices.ContainsFunc(hosts, func(h Host) bool { return h.isBackup() }) {
+		return
+	}
+	first := findFirstEligible(hosts, verdicts)
+	place, isAwaited := p.findAwaitedPlace(hosts, verdicts, first, now)
+	if !isAwaited {
+		if first != nil {
+			p.servingPlace = first.Backup
+		}
 		return
 	}
 	for i := range hosts {
 		h := &hosts[i]
-		if h.isBackup() {
+		if h.Backup > place {
 			verdicts[i].exclude(newCause(Unprobed))
 		}
-		isUnfit := h.isBackup() || h.Check == CheckFails
+		isUnfit := h.Backup != place || h.Check == CheckFails
 		if h.Local && isUnfit {
 			verdicts[i].NoFallback = true
 		}
 	}
 }
 
-// A backupStage says whether a service has turned to its backup hosts.
-type backupStage uint8
-
-const (
-	backupsUnneeded backupStage = iota // a primary host is eligible, or the service has no backup
-	backupsHeldBack                    // a primary host may be about to become eligible
-	backupsServing                     // no primary host is eligible, and clients wait for none
-)
-
-// nextBackupStage returns the stage that follows from the verdicts on the primary hosts.
-func (p *Outages) nextBackupStage(hosts []Host, verdicts []Verdict, now time.Time) backupStage {
-	var hasBackup, isJoining, hasEligiblePrimary, awaitsPrimary bool
+// findAwaitedPlace returns the lowest Host.Backup of the hosts that clients should wait for, rather than go to the
+// first eligible host, which may be nil.
+func (p *Outages) findAwaitedPlace(hosts []Host, verdicts []Verdict, first *Host, now time.Time) (place int, isAwaited bool) {
+	var places []int
 	for i := range hosts {
 		h := &hosts[i]
 		if h.Local && h.Joining {
-			isJoining = true
+			return 0, true // This host may not have heard of all primary hosts yet.
 		}
-		if h.isBackup() {
-			hasBackup = true
+		// A host that was passed over is not awaited: the serving one goes on until that host is eligible again. A new
+		// router has passed over nobody, so it awaits the hosts in their order.
+		wasPassedOver := h.Backup < p.servingPlace
+		precedesFirst := first == nil || h.Backup < first.Backup
+		if wasPassedOver || !precedesFirst {
 			continue
 		}
-		if verdicts[i].Eligible() {
-			hasEligiblePrimary = true
-		}
 		if o, isOut := p.track(h, &verdicts[i], now); isOut && o.isAwaited(h) {
-			awaitsPrimary = true
+			places = append(places, h.Backup)
 		}
 	}
-
-	switch {
-	case !hasBackup:
-		return backupsUnneeded
-	case isJoining: // this host may not have heard of all primary hosts yet
-		return backupsHeldBack
-	case hasEligiblePrimary:
-		return backupsUnneeded
-	case p.backups == backupsServing: // a backup that serves already goes on until a primary host is eligible
-		return backupsServing
-	case awaitsPrimary:
-		return backupsHeldBack
+	if len(places) == 0 {
+		return 0, false
 	}
-	return backupsServing
+	return slices.Min(places), true
 }

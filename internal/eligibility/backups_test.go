@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
 func TestBackups(t *testing.T) {
@@ -29,7 +31,7 @@ func TestBackups(t *testing.T) {
 	hosts := withBackups("pfpp")
 	hosts[0].Joining = true
 	verdicts := Evaluate(hosts, false)
-	new(Outages).AwaitPrimaries(hosts, verdicts, time.Now())
+	new(Outages).HoldBackBackups(hosts, verdicts, time.Now())
 	require.Equal(t, "xxxx", marks(verdicts, isExcluded), "a router that starts may hear of a backup first")
 }
 
@@ -47,10 +49,49 @@ func TestServingBackupGoesOnWhileAPrimaryJoins(t *testing.T) {
 		var outages Outages
 		hosts := []Host{{ID: "backup", Backup: 1}, {ID: "primary"}}
 		if hasServed {
-			outages.AwaitPrimaries(hosts[:1], make([]Verdict, 1), time.Now())
+			outages.HoldBackBackups(hosts[:1], make([]Verdict, 1), time.Now())
 		}
 		verdicts := []Verdict{{}, {Cause: newCause(Joining)}}
-		outages.AwaitPrimaries(hosts, verdicts, time.Now())
+		outages.HoldBackBackups(hosts, verdicts, time.Now())
 		require.Equal(t, hasServed, verdicts[0].Eligible())
+	}
+}
+
+// Host a is primary, and b and c are backups in this order. The letters are those of hostsWithChecks, and "s" for a
+// host whose router is silent, or "u" for one whose new router has not checked its server yet.
+func TestClientsWaitForWhoeverServedLast(t *testing.T) {
+	type step struct {
+		after            time.Duration
+		states, excluded string
+	}
+	for name, steps := range map[string][]step{
+		"the primary restarts":             {{0, "ppp", ".xx"}, {0, "spp", "xxx"}, {0, "ppp", ".xx"}},
+		"the serving backup restarts":      {{0, "fpp", "x.x"}, {0, "fsp", "xxx"}, {0, "fup", "xxx"}, {0, "fpp", "x.x"}},
+		"the serving backup stays away":    {{0, "fpp", "x.x"}, {0, "fsp", "xxx"}, {choice.MaxRestartTime, "fsp", "xx."}},
+		"the serving backup fails":         {{0, "fpp", "x.x"}, {0, "ffp", "xx."}},
+		"the primary returns meanwhile":    {{0, "fpp", "x.x"}, {0, "fsp", "xxx"}, {0, "psp", ".xx"}},
+		"a backup that was passed over":    {{0, "ffp", "xx."}, {0, "fup", "xx."}, {0, "fpp", "x.x"}},
+		"a new router knows no last place": {{0, "fup", "xxx"}, {0, "fpp", "x.x"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var outages Outages
+			now := time.Now()
+			for i, step := range steps {
+				now = now.Add(step.after)
+				hosts := hostsWithChecks(step.states)
+				for place, state := range step.states {
+					hosts[place].Local = false
+					hosts[place].Backup = place
+					hosts[place].Stale = state == 's'
+					if state == 'u' {
+						hosts[place].Check = CheckPending
+					}
+				}
+				verdicts := Evaluate(hosts, false)
+				outages.HoldBackBackups(hosts, verdicts, now)
+				outages.Evaluate(hosts, verdicts, now)
+				require.Equal(t, step.excluded, marks(verdicts, isExcluded), "step %d", i)
+			}
+		})
 	}
 }

@@ -50,7 +50,7 @@ func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.
 func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.Host, outages *eligibility.Outages, now time.Time) (o Outcome) {
 	verdicts := eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
 	if !f.NoRedirects {
-		outages.AwaitPrimaries(hosts, verdicts, now)
+		outages.HoldBackBackups(hosts, verdicts, now)
 	}
 	o.Verdicts = verdicts[:len(snap.Hosts)]
 	for i := range o.Verdicts {

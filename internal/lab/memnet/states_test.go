@@ -195,6 +195,28 @@ func TestBackupWaitsOnlyForRestarts(t *testing.T) {
 	})
 }
 
+// A database has one writer, also while the router of the backup that serves is restarted.
+func TestServingBackupKeepsItsTurn(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestbed(t, 3)
+		primary, serving := c.machines[0], c.machines[1]
+		c.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Backup = []string{"b", "c"} }
+		var served map[string]string
+		c.run(func() {
+			primary.node.Drain(node.StopServing)
+			<-time.After(3 * time.Second)
+			served = c.dialDuring(c.machines, func() {
+				serving.stopRouter()
+				<-time.After(time.Second)
+				serving.startRouter()
+				<-time.After(3 * time.Second)
+			})
+		})
+		require.Equal(t, map[string]string{"a": "b", "b": "b", "c": "b"}, served)
+	})
+}
+
 // In a rolling restart, b's router stops when a's new router has only just heard of b. The load table gives up such a
 // host sooner than others, but its clients must wait for it as long.
 func TestBackupWaitsDuringARollingRestart(t *testing.T) {
