@@ -213,7 +213,7 @@ func TestServingBackupKeepsItsTurn(t *testing.T) {
 				<-time.After(3 * time.Second)
 			})
 		})
-		require.Equal(t, map[string]string{"a": "b", "b": "b", "c": "b"}, served)
+		require.Equal(t, map[string]string{"a": "b", "b": "b", "c": "b"}, served, c.log.text.String())
 	})
 }
 
