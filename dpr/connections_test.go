@@ -103,14 +103,13 @@ func (x *natFixture) requireEmpty(after time.Duration) {
 
 // A fakeSteering is a kernel with sockets. It notes claims, and releases of what is not claimed.
 type fakeSteering struct {
-	firewall bool // a server listens, so resets come from a firewall
-	mu       sync.Mutex
-	claims   map[dpr.FlowRecord]bool               // nil: they are not noted
-	sockets  map[dpr.FlowKey]flowstate.SocketState // Gone is TIME_WAIT
-	faults   []string
-	full     bool // no claim works
-	holds    bool
-	broken   bool // the sockets cannot be read
+	mu      sync.Mutex
+	claims  map[dpr.FlowRecord]bool               // nil: they are not noted
+	sockets map[dpr.FlowKey]flowstate.SocketState // Gone is TIME_WAIT
+	faults  []string
+	full    bool // no claim works
+	holds   bool
+	broken  bool // the sockets cannot be read
 }
 
 func (s *fakeSteering) Claim(f dpr.FlowRecord) bool {
@@ -139,8 +138,6 @@ func (s *fakeSteering) Release(f dpr.FlowRecord) {
 	}
 	delete(s.claims, f)
 }
-
-func (s *fakeSteering) HasListener(dpr.FlowKey) bool { return s.firewall }
 
 func (s *fakeSteering) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
 	socket, exists := s.sockets[inner]

@@ -224,6 +224,29 @@ func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
 	}
 }
 
+// The engine knows no sequence numbers of a connection that this host serves for its own client. So forged segments
+// can make it look like a new one, which the firewall then refuses.
+func TestResetOnThePortsOfAnOpenConnectionIsNoRefusal(t *testing.T) {
+	const forged = 1 << 30
+	for name, tt := range map[string]struct {
+		socket flowstate.SocketState
+		want   int
+	}{
+		"the connection is open":   {flowstate.SocketOpen, 0},
+		"the connection has ended": {flowstate.SocketGone, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			x := newNATFixture(t, dpr.Config{}, true)
+			x.send(tcp(syn, 0, 0))
+			x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = tt.socket
+			x.send(tcp(rst, forged, 0), tcp(syn, forged, 0))
+			x.fromNetwork(dprtest.TCP(vip, client, dprtest.Options{Flags: rstAck, Ack: forged + 1}))
+			x.takeDeferred()
+			require.EqualValues(t, tt.want, x.Stats().Redispatched)
+		})
+	}
+}
+
 // Forged segments must not make a flow that is never queried, and so counts as load for as long as they come.
 func TestForgedHandshakesStayUnconfirmed(t *testing.T) {
 	entry := newQueryFixture(t, small)

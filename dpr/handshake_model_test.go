@@ -187,12 +187,9 @@ func (c *changingCluster) connect(*rapid.T) {
 		if c.mayChange(); c.clients[d.from] == nil {
 			return
 		}
-		switch rapid.SampledFrom([]string{"refuse", "refuse", "refuse", "refuse", "reject", "silence", "silence", "accept", "leave"}).Draw(c.rt, "event") {
+		switch rapid.SampledFrom([]string{"refuse", "refuse", "refuse", "refuse", "silence", "silence", "accept", "leave"}).Draw(c.rt, "event") {
 		case "refuse":
 			c.reply(d, rstAck, 0, refusalWindow)
-			c.collect(0)
-		case "reject":
-			c.reply(d, rstAck, 0, firewallWindow)
 			c.collect(0)
 		case "silence":
 			d.tried = d.tried[len(d.tried)-1:]

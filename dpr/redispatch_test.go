@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// How a serving host marks its resets on the wire: no server listens, or its firewall has made them.
-const refusalWindow, firewallWindow = 0xca80, 0xca82
+// refusalWindow is how a serving host marks a reset on the wire that refuses a new flow.
+const refusalWindow = 0xca80
 
 // A handshake is one client's, with the number 1000, at a fixture.
 type handshake struct {
@@ -110,23 +110,6 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 	})
 }
 
-func TestResetOfAFirewallLeadsOnlyToTheEntryHost(t *testing.T) {
-	for _, flags := range []lb.Flags{0, lb.Draining} {
-		eachFamily(t, func(t *testing.T, h handshake) {
-			h.setFlags(map[string]lb.Flags{"h1": flags})
-			h.requireForward(h.send(syn, 1000, 0), "h2")
-			h.send(ack, 1001, 1) // the peer admits others
-
-			h.from = netip.AddrPortFrom(h.from.Addr(), h.from.Port()+1)
-			h.requireForward(h.send(syn, 1000, 0), "h2")
-			require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(firewallWindow)).Verdict)
-			require.Equal(t, dpr.ToStack, h.after(0)[0].Verdict)
-			h.fromNetwork(h.reset(refusalWindow))
-			require.Empty(t, h.after(0), "no other peer gets the client, although no server listens here")
-		})
-	}
-}
-
 func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
@@ -136,14 +119,11 @@ func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
 }
 
 func TestServingHostMarksItsResets(t *testing.T) {
-	for _, firewall := range []bool{false, true} {
-		x := newNATFixture(t, dpr.Config{}, true)
-		x.kernel.firewall = firewall
-		c := x.dial(viaL2, client)
-		p := x.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
-		require.Equal(t, dpr.ToPeer, p.Verdict)
-		require.Equal(t, map[bool]uint16{false: refusalWindow, true: firewallWindow}[firewall], header.TCP(p.Bytes()[20:]).Window())
-	}
+	x := newNATFixture(t, dpr.Config{}, true)
+	c := x.dial(viaL2, client)
+	p := x.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
+	require.Equal(t, dpr.ToPeer, p.Verdict)
+	require.EqualValues(t, refusalWindow, header.TCP(p.Bytes()[20:]).Window())
 }
 
 func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {

@@ -315,7 +315,6 @@ type slowSockets struct {
 	asked atomic.Bool
 }
 
-func (*slowSockets) HasListener(dpr.FlowKey) bool         { return false }
 func (*slowSockets) HasConnection(dpr.FlowKey, bool) bool { return false }
 
 func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]flowstate.SocketState, error) {

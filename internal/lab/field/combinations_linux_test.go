@@ -144,7 +144,7 @@ var factors = [][]factor{
 		}},
 		{"one-peer-drops-clients", func(r combination) { r.closePeers(r.hosts[1:2], fromClients) }},
 		{"one-peer-rejects", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject") }},
-		{"one-peer-resets", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject with tcp reset") }},
+		{"one-peer-resets", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
 		{"all-peers-drop-clients", func(r combination) { r.closePeers(r.hosts[1:], fromClients) }},
 	},
 	{{"no-nat", nil}, {"nat", func(r combination) {

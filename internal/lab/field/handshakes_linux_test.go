@@ -80,7 +80,11 @@ var handshakeSituations = []situation{
 	},
 	{name: "peer-drops-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
 	{name: "peer-rejects-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
-	{name: "peer-resets-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
+	{
+		name: "banned-by-resets", warns: []string{logtest.Redispatches},
+		arrange: func(s *site) { s.configureAll("services", webOnBoth) },
+		play:    banOnOneHostAfterAnother,
+	},
 	{
 		name: "half-open-at-peer", warns: []string{logtest.Redispatches}, hosts: 2,
 		arrange: func(s *site) {
@@ -293,7 +297,44 @@ func ejectAndReinstate(s *site) {
 	s.dialMany(h1, 12, s.hold)
 }
 
-// stopServers requires that clients are served while any server listens, unless the entry host's firewall refuses them.
+// banOnOneHostAfterAnother makes the hosts' firewalls reset the client's IPv6 address. The client is served while any
+// host accepts it, and is refused once all ban it. Its attempts get no host ejected.
+func banOnOneHostAfterAnother(s *site) {
+	if s.control {
+		return
+	}
+	h1 := s.host(1)
+	ban := func(h *host) {
+		h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
+			ip6 saddr 2001:db8:3::10 tcp dport 80 counter reject with tcp reset; }; }'`)
+	}
+
+	h1.frontend = h1.Addr6()
+	for _, h := range []*host{s.host(3), h1} {
+		ban(h)
+		await(s.t, "the client meets the ban at "+h.Name(), func() (string, bool) {
+			s.dialAtOnce(h1, 6)
+			rules := h.shell("nft list table inet ban")
+			return rules, !strings.Contains(rules, "packets 0 ")
+		})
+	}
+
+	// The attempts go on for longer than any guess needs, while another client gets through.
+	ban(s.host(2))
+	for end := time.Now().Add(5 * time.Second); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+		h1.frontend = h1.Addr6()
+		for range 6 {
+			_, err := s.dial(h1)
+			require.ErrorIs(s.t, err, syscall.ECONNREFUSED)
+		}
+		h1.frontend = h1.Addr4()
+		s.dialAtOnce(h1, 1)
+	}
+	s.dialMany(h1, 12, s.hold)
+	require.NotContains(s.t, h1.router.Output(), "-ejected")
+}
+
+// stopServers requires that clients are served while any server listens.
 func stopServers(s *site) {
 	h1 := s.host(1)
 	var listeners []net.Listener
@@ -321,22 +362,6 @@ func stopServers(s *site) {
 		return n
 	}
 	s.dialMany(h1, 12, (*connection).Close)
-	if !s.control {
-		for _, h := range []*host{h1, s.host(3)} { // a ban may get the peer ejected, and h2 must get clients below
-			h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
-				ip saddr 203.0.113.10 counter reject with tcp reset; ip6 saddr 2001:db8:3::10 tcp dport 80 counter reject with tcp reset; }; }'`)
-			await(s.t, "the client meets the ban at "+h.Name(), func() (string, bool) {
-				refusals := countRefusals()
-				if h == h1 {
-					return "", refusals > 0
-				}
-				require.Zero(s.t, refusals, "the entry host's firewall decides")
-				rules := h.shell("nft list table inet ban")
-				return rules, !strings.Contains(rules, "packets 0 ")
-			})
-			h.shell("nft delete table inet ban")
-		}
-	}
 	s.stopListening(listeners[1])
 	require.Zero(s.t, countRefusals())
 	s.stopListening(listeners[0])

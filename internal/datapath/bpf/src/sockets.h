@@ -50,6 +50,19 @@ static __always_inline int has_socket(struct __sk_buff *skb, struct packet *p, s
 	return owns;
 }
 
+/* has_connection tells whether this host has a connection with the inner tuple, other than one in TIME_WAIT. */
+static __always_inline int has_connection(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
+{
+	struct bpf_sock *sk = lookup_socket(skb, p, inner);
+	__u32 state;
+
+	if (!sk)
+		return 0;
+	state = sk->state;
+	bpf_sk_release(sk);
+	return state != BPF_TCP_LISTEN && state != BPF_TCP_TIME_WAIT;
+}
+
 /* has_listener tells whether a server here accepts a connection with the inner tuple. */
 static __always_inline int has_listener(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
 {
