@@ -3,6 +3,7 @@ package policies
 import (
 	"math"
 
+	"github.com/carom-dpr/carom/internal/util/rendezvous"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -27,34 +28,33 @@ type Rendezvous struct {
 // Build implements [lb.Policy].
 func (p Rendezvous) Build(s *lb.Snapshot) lb.Picker {
 	m := membersOf(s)
-	r := &rendezvous{equalWeights: true}
+	r := &rendezvousTable{equalWeights: true}
 	for _, h := range m {
-		n := numbers(h.id)
-		r.hosts = append(r.hosts, rendezvousHost{seed: n.next(), inverseWeight: 1 / float64(h.weight), host: int(h.host)})
+		r.hosts = append(r.hosts, rendezvousHost{seed: rendezvous.Seed(h.id), weight: h.weight, host: int(h.host)})
 		r.equalWeights = r.equalWeights && h.weight == m[0].weight
 	}
 	return &hashPicker{table: r, by: p.By, self: s.Self()}
 }
 
-type rendezvous struct {
+type rendezvousTable struct {
 	hosts        []rendezvousHost
 	equalWeights bool
 }
 
 type rendezvousHost struct {
-	seed          uint64
-	inverseWeight float64
-	host          int
+	seed   uint64
+	weight uint16
+	host   int
 }
 
-func (r *rendezvous) lookup(key uint64) int {
+func (r *rendezvousTable) lookup(key uint64) int {
 	if !r.equalWeights {
 		return r.lookupWeighted(key)
 	}
 	best := uint64(0)
 	host := noHost
 	for i := range r.hosts {
-		score := scramble(key ^ r.hosts[i].seed)
+		score := rendezvous.Score(key, r.hosts[i].seed)
 		if host == noHost || score > best {
 			best = score
 			host = r.hosts[i].host
@@ -63,17 +63,14 @@ func (r *rendezvous) lookup(key uint64) int {
 	return host
 }
 
-// lookupWeighted picks a host by weight: -ln(u)/w, where u is uniform, is the time until an event
-// that happens at rate w, so host i is first with probability w_i / sum.
-func (r *rendezvous) lookupWeighted(key uint64) int {
-	first := math.Inf(1)
+// lookupWeighted is lookup for hosts of different weights, which costs a logarithm for each.
+func (r *rendezvousTable) lookupWeighted(key uint64) int {
+	shortest := math.Inf(1)
 	host := noHost
 	for i := range r.hosts {
 		h := &r.hosts[i]
-		u := unitInterval(scramble(key ^ h.seed))
-		t := -math.Log(u) * h.inverseWeight
-		if t < first {
-			first = t
+		if delay := rendezvous.Delay(rendezvous.Score(key, h.seed), h.weight); delay < shortest {
+			shortest = delay
 			host = h.host
 		}
 	}
