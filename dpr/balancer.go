@@ -65,6 +65,14 @@ var noBalancer = &balancer{Constraints: new(choice.Constraints), snap: new(lb.Sn
 
 func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }
 
+// balancerOf returns the balancer of a service by its index, which may be newer than the view.
+func (v *view) balancerOf(service uint16) *balancer {
+	if int(service) >= len(v.states) {
+		return noBalancer
+	}
+	return v.states[service].currentBalancer()
+}
+
 // activeBalancer returns the balancer of an endpoint. A removed endpoint only waits for its old flows to end.
 func (s *service) activeBalancer() *balancer {
 	if s.Removed {
@@ -89,7 +97,7 @@ func (s *serviceState) isFailing(v *view, peer PeerID) bool {
 // policyFlow returns what a policy sees of a new flow.
 func (c *callState) policyFlow(j *job) lb.Flow {
 	h := j.hdr
-	f := c.engine.hashFlow(Proto(h.Proto), &h.Src, &h.Dst, h.SrcPort, h.DstPort)
+	f := c.engine.hashFlow(c.view, Proto(h.Proto), &h.Src, &h.Dst, h.SrcPort, h.DstPort)
 	f.Object = j.service.objectID(&h.Dst, h.DstPort)
 	return f
 }
@@ -97,16 +105,17 @@ func (c *callState) policyFlow(j *job) lb.Flow {
 // hashFlow hashes a connection and its client with the cluster's seed. The bytes are in network order,
 // so the hash does not depend on the machine: destination and source address (IPv4 as IPv6-mapped),
 // destination and source port, protocol.
-func (e *Engine) hashFlow(proto Proto, src, dst *header.Addr, srcPort, dstPort uint16) lb.Flow {
+func (e *Engine) hashFlow(v *view, proto Proto, src, dst *header.Addr, srcPort, dstPort uint16) lb.Flow {
 	var buf [37]byte
 	copy(buf[0:], dst[:])
 	copy(buf[16:], src[:])
 	binary.BigEndian.PutUint16(buf[32:], dstPort)
 	binary.BigEndian.PutUint16(buf[34:], srcPort)
 	buf[36] = byte(proto)
+	client := bytes16(v.identifyClient(header.AddrWords(src)))
 	return lb.Flow{
 		Conn:       e.keyedHash(buf[:]),
-		Client:     e.keyedHash(src[:]),
+		Client:     e.keyedHash(client[:]),
 		ClientAddr: netip.AddrPortFrom(netip.AddrFrom16(*src).Unmap(), srcPort),
 		Frontend:   netip.AddrPortFrom(netip.AddrFrom16(*dst).Unmap(), dstPort),
 	}
@@ -128,7 +137,11 @@ func (s *service) objectID(dst *header.Addr, port uint16) uint64 {
 	return binary.BigEndian.Uint64(dst[8:])
 }
 
+// isPersistent reports whether the service binds its clients for the whole cluster.
 func (c *balancer) isPersistent() bool { return c.Persistence > 0 }
+
+// bindsClients reports whether the service has templates: it is persistent, or has QUIC.
+func (c *balancer) bindsClients() bool { return c.BindingTime() > 0 }
 
 // mayWaitForRouter reports whether the wait that began with the end of this host's last router may go on.
 func (c *callState) mayWaitForRouter() bool {
@@ -197,6 +210,12 @@ func (pl placer) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo 
 func (pl placer) canServe(j *job, peer PeerID) bool {
 	to := pl.view.peer(peer)
 	return to != nil && pl.balancer.canServeFrontend(to, netip.AddrFrom16(j.hdr.Dst)) && pl.canReach(j, to)
+}
+
+// canSupervise reports whether a host's replies can pass this host.
+func (v *view) canSupervise(host PeerID) bool {
+	to := v.peer(host) // nil for this host, and for a peer that is gone, whose flow would stay here
+	return to == nil || !to.noRelay
 }
 
 // canReach reports whether a flow can get to a peer's server.

@@ -246,6 +246,10 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 		entry.ClearFlags(flagSeqJumped | flagLatePacket)
 	}
 
+	if state != flowstate.Established && provesConnection(h) {
+		t.engine.proveClient(t.view, &entry.Key, t.now)
+	}
+
 	flow := tcpFlow{entry}
 	hasFIN := h.TCPFlags&header.FIN != 0
 	if hasFIN && !flow.hasServerFIN() {
@@ -299,6 +303,9 @@ func (t tracker) stateAfterACK(entry *flowtable.Entry, state flowstate.State, ah
 	case state == flowstate.Embryonic:
 		if c := t.view.countersOfEntry(entry); c != nil && !hasFlags(entry, flagRelayed) {
 			c.Completed[flowcount.PathIndex(entry.Key.Addr)].Add(1)
+		}
+		if hostOf(entry) == ThisHost && !t.engine.canQuery(ThisHost) { // without a kernel, no better proof will come
+			t.engine.proveClient(t.view, &entry.Key, t.now)
 		}
 	case !disprovesEnd(entry, state, ahead, isExact):
 		return state
@@ -424,6 +431,9 @@ func (e *Engine) applySocketState(v *view, shard *flowtable.Shard, entry *flowta
 	case state == flowstate.Embryonic || state == flowstate.Unconfirmed || state == flowstate.Closed:
 		v.countOpen(entry)
 		shard.Move(entry, flowtable.Class(flowstate.Established), now)
+		if hostOf(entry) == ThisHost {
+			e.proveClient(v, &entry.Key, time.Duration(e.lastTick.Load()))
+		}
 	}
 }
 

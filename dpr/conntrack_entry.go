@@ -16,7 +16,7 @@ import (
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
 //	udpFlow   serving host     tag of its QUIC ID        some bits for each udpField
 //	fragment  route.peer       -                         route.nat
-//	template  hash of a host   the time of its last use  hash of the proposed host
+//	template  hash of a host   the time of its last use  its version
 
 func stateOf(e *flowtable.Entry) flowstate.State { return flowstate.State(e.Class()) }
 
@@ -52,6 +52,9 @@ const (
 	// flagResetEarlier marks a flow to a peer whose client has reset an earlier connection on the same ports since its
 	// last SYN, or is about to.
 	flagResetEarlier
+	// flagAwaitsData marks the NAT entry of a persistent service's connection from its SYN-ACK to its server's first data.
+	// No reply is predicted meanwhile, since that data proves the client.
+	flagAwaitsData
 )
 
 // hasFlags reports whether an entry has all of some flags.
@@ -217,32 +220,33 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 	}
 }
 
-// A template is an entry of the templateTable, or nil. Hosts are a choice.Candidate's Hash, and times are the table's
-// milliseconds. The client's flows go to the proposed host while its own cannot serve them.
+// A template is an entry of the templateTable, or nil. Its host is a choice.Candidate's Hash, and its flags are the
+// length of the client's QUIC IDs, or 0. Times are on the engine's clock.
 type template struct{ entry *flowtable.Entry }
 
-// flagProvisional is the only flag of a template; see choice.Template. The next bits have the length of the client's
-// QUIC IDs, or 0.
-const flagProvisional = 1
+// isProven reports whether there is a template that holds for the whole cluster; see classUnproven.
+func (t template) isProven() bool { return t.entry != nil && t.entry.Class() != classUnproven }
 
-func (t template) idLen() uint8 { return uint8(t.entry.Flags() >> 1) }
+func (t template) host() uint32    { return t.entry.Peer() }
+func (t template) version() uint32 { return t.entry.Word }
+func (t template) idLen() uint8    { return uint8(t.entry.Flags()) }
+
+func (t template) setHost(host, version uint32) {
+	t.entry.Bind(host, t.entry.Seq())
+	t.entry.Word = version
+}
 
 // setIDLen ignores an unknown length.
 func (t template) setIDLen(n uint8) {
 	if n != 0 {
-		t.entry.ClearFlags(0xff << 1)
-		t.entry.SetFlags(uint16(n) << 1)
+		t.entry.ClearFlags(0xff)
+		t.entry.SetFlags(uint16(n))
 	}
 }
 
-func (t template) host() uint32          { return t.entry.Peer() }
-func (t template) proposedHost() uint32  { return t.entry.Word }
-func (t template) lastUse() uint32       { return t.entry.Seq() }
-func (t template) isProvisional() bool   { return t.entry.Flags()&flagProvisional != 0 }
-func (t template) touch(now uint32)      { t.entry.SetSeq(now) }
-func (t template) propose(host uint32)   { t.entry.Word = host }
-func (t template) move(host, now uint32) { t.entry.Bind(host, now) }
+func (t template) setLastUse(at time.Duration) { t.entry.SetSeq(uint32(at.Milliseconds())) }
 
-func (t template) idleTime(now uint32) time.Duration {
-	return time.Duration(max(int32(now-t.lastUse()), 0)) * time.Millisecond
+// idleTime is negative while the template is dated ahead.
+func (t template) idleTime(now time.Duration) time.Duration {
+	return time.Duration(int32(uint32(now.Milliseconds())-t.entry.Seq())) * time.Millisecond
 }

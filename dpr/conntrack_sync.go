@@ -59,13 +59,14 @@ func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	return ok
 }
 
-// HoldDatagrams replaces the list of frontends at which the datagrams of unknown flows are dropped, since AddFlow may
-// yet bring their sessions. The engine keeps the list, which must not be changed.
-func (e control) HoldDatagrams(frontends []netip.Addr) { e.datagramHolds.Store(&frontends) }
+// HoldNewFlows replaces the list of frontends at which a new flow is dropped if a peer may have its client's session.
+// That is so for the datagrams of unknown flows, which AddFlow may yet bring, and for all flows of a service that awaits
+// its templates. The engine keeps the list, which must not be changed.
+func (e control) HoldNewFlows(frontends []netip.Addr) { e.heldFrontends.Store(&frontends) }
 
-// holdsDatagramsAt reports whether HoldDatagrams has named a frontend.
-func (e *Engine) holdsDatagramsAt(frontend netip.Addr) bool {
-	held := e.datagramHolds.Load()
+// holdsNewFlowsAt reports whether HoldNewFlows has named a frontend.
+func (e *Engine) holdsNewFlowsAt(frontend netip.Addr) bool {
+	held := e.heldFrontends.Load()
 	return held != nil && slices.Contains(*held, frontend)
 }
 

@@ -236,7 +236,7 @@ func (e control) Usage() map[flowcount.Table]flowcount.Usage {
 		flowcount.UDPFlows: {Used: e.table.Count(flowtable.Class(flowstate.UDPFlow)), Limit: e.table.Cap() / 2},
 	}
 	if t := e.templates.table.Load(); t != nil {
-		usage[flowcount.BoundClients] = flowcount.Usage{Used: t.Len(), Limit: t.Cap()}
+		usage[flowcount.BoundClients] = flowcount.Usage{Used: max(t.Len()-t.Count(classUnproven), 0), Limit: t.Cap()}
 	}
 	if t := e.quicIDs.Load(); t != nil {
 		usage[flowcount.QUICIDs] = flowcount.Usage{Used: t.Len(), Limit: t.Cap()}

@@ -94,6 +94,8 @@ package dpr
 //   - conntrack_queries.go applies that rule to the flow table, as offload.go does to the flows that a kernel forwards.
 //   - conntrack_sync.go adds the flows that have begun without this engine, and decides which of two records wins.
 //
+// Persistent clients have a table of their own (templates.go), which the node renews and copies (templates_control.go).
+//
 // An engine chooses its flowStore when it is made. If a kernel shows it only some packets, steering.go tells that kernel
 // which.
 //

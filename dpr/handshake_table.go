@@ -255,7 +255,7 @@ func (t *refusalTable) store(hash uint64, r refusal, now time.Duration) {
 // refusalHash returns the hash under which a UDP flow's refusals are kept. The flows of a bound client share theirs, or a
 // client that repeats its datagram from another port would keep going to the host that refuses it.
 func (c *callState) refusalHash(j *job) uint64 {
-	if !c.balancer.isPersistent() {
+	if !c.balancer.bindsClients() {
 		return *j.hash
 	}
 	key := *j.key

@@ -102,7 +102,11 @@ func (c *callState) isDirect(j *job) bool {
 
 // meansOwner reports whether a flow's client means the very host whose address it has dialled, as a monitoring system
 // or a database's replica does.
-func (c *callState) meansOwner(j *job) bool {
-	isFromPeer := c.balancer.PeersAreDirect && c.view.isPeerAddr(&j.hdr.Src)
-	return isFromPeer || c.balancer.listsAsDirect(j.hdr.Source().Addr())
+func (c *callState) meansOwner(j *job) bool { return c.view.meansOwner(c.balancer, j.key.Client) }
+
+// meansOwner is callState.meansOwner for a client of the service that has a balancer.
+func (v *view) meansOwner(b *balancer, client [2]uint64) bool {
+	addr := bytes16(client)
+	isFromPeer := b.PeersAreDirect && v.isPeerAddr(&addr)
+	return isFromPeer || b.listsAsDirect(addrOf(client))
 }

@@ -47,16 +47,8 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 		stripSYNData(p, j.hdr)
 	}
 
-	// If a persistent client's host has only failed this SYN, the client stays bound to it. But its other connections
-	// must get the same substitute.
-	isRetry := s.numTries > 0
-	isSubstitute := false
-	if s.movesClient || isRetry {
-		isSubstitute = o.placer.proposeHost(j, peer)
-	}
-
 	// A persistent client moves to another host when its ACK comes, so that must be seen.
-	mayMoveClient := s.movesClient && isSubstitute
+	mayMoveClient := s.bindsClient && o.placer.mustSeeHandshake(j, peer)
 	needsSupervision := isSupervised || mayMoveClient || o.placer.mayBeGuest(j, peer)
 	isRelayed := needsSupervision && o.view.canSupervise(peer)
 
@@ -73,12 +65,6 @@ func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, former *binding, p
 	default:
 		s.enter(stageSent, o.now)
 	}
-}
-
-// canSupervise reports whether a host's replies can pass this host.
-func (v *view) canSupervise(host PeerID) bool {
-	to := v.peer(host) // nil for this host, and for a peer that is gone, whose flow would stay here
-	return to == nil || !to.noRelay
 }
 
 // openUDP handles the first datagram of a flow.

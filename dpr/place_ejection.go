@@ -107,7 +107,7 @@ func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
 // A persistent service makes no trials. A trial would either bind its client to a host that is likely to fail, or else
 // lose the client's session if it succeeds. The clients that are bound to the peer go on testing it.
 func needsTrials(c *choice.Constraints) bool {
-	if c.NoTrials || c.Persistence > 0 {
+	if c.NoTrials || c.BindingTime() > 0 {
 		return false
 	}
 	getsTrials := func(e choice.Ejection) bool { return e.Kind.Ejects() && e.Kind != choice.Lossy }

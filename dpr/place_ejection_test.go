@@ -86,15 +86,10 @@ func TestPersistentClientsMakeNoTrials(t *testing.T) {
 
 func TestBoundClientStaysAtAnEjectedPeer(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
-	v.setCandidates(nil)
-	require.Equal(t, "h2", v.dial())
 	v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = ejecting(choice.NoHandshake, "h2") })
+	v.bindTo("h2")
 	require.Equal(t, "h2", v.dial())
-
-	sent := handshake{fixture: v.fixture}.after(160 * time.Millisecond)
-	require.Equal(t, "self", v.hostOf(sent[len(sent)-1]), "a SYN without a reply is tried elsewhere")
-	v.complete("self", false)
-	require.Equal(t, "h2", v.dial())
+	require.Empty(t, handshake{fixture: v.fixture}.after(160*time.Millisecond), "a guess does not hurry the client away")
 }
 
 // A server may have stopped, although no check has noticed that yet.
@@ -120,8 +115,7 @@ func TestBoundClientWaitsAsLongForALostReply(t *testing.T) {
 	for _, kind := range []choice.EjectionKind{choice.NotEjected, choice.InDoubt, choice.NoHandshake} {
 		v := &persistentClient{newFixture(t, small), client, vip}
 		v.setCandidates(nil)
-		require.Equal(t, "h2", v.dial())
-		v.complete("h2", false)
+		v.bindTo("h2")
 		v.setCandidates(nil, func(c *choice.Constraints) { c.Ejections = ejecting(kind, "h2") })
 
 		h := handshake{fixture: v.fixture, from: netip.AddrPortFrom(client.Addr(), 9), to: vip}

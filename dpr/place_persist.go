@@ -6,159 +6,199 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
-// Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
-// follow. The engine does not see when flows end, so the node renews the templates of open ones, and expires the rest.
+// Persistence works like HAProxy's stick table with peers. A client's first flow is placed by the policy, and leaves a
+// template that its other flows follow, at all hosts of the cluster.
 //
-// Anybody can forge a SYN in a client's name. So a SYN only proposes another host, and the client is moved there when
-// it has acknowledged that host's SYN-ACK.
+// Anybody can forge a SYN in a client's name, and the entry host does not see the replies that would tell. So a new
+// client's template is unproven, and stays on the entry host. The serving host sees the handshake complete, and binds the
+// client for the whole cluster (proveClient). It also renews the template while the client has connections.
+//
+// If a client's host fails it, each entry host chooses the same substitute, by hashing. That handshake is supervised, and
+// the client moves when it has acknowledged the substitute's SYN-ACK. So a client belongs where it last completed a
+// handshake that a router has placed. A connection that the kernel has taken by itself moves nobody.
+//
+// UDP has no handshake. So the entry host binds and moves such clients at once, but only so many new ones.
+//
+// A proven template is never evicted. While there is no room for new ones, the hash places new clients, too, much as SYN
+// cookies stand in for a full queue.
 //
 // A QUIC service may use the templates of a TCP service, its twin. It moves a client only from a host that cannot serve
-// TCP either, and only once the QUIC handshake with the proposed host is over.
-//
-// Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is full, new
-// clients are placed by a stateless rule, much as SYN cookies stand in for a full queue.
+// TCP either, and only once the QUIC handshake with the substitute is over. A QUIC service that is not persistent has
+// templates, too, to find the connections whose ports have changed. Those stay on the entry host, and nothing is hashed.
 
-// placePersistent decides about a new flow of a persistent service.
-func (pl placer) placePersistent(j *job) placement {
-	slot := pl.engine.templates.lock(pl.view.templateKey(j.key)) // until the end, so that flows that begin together agree
+// placeByTemplate decides about a new flow of a service that binds clients.
+func (pl placer) placeByTemplate(j *job) placement {
+	if pl.balancer.AwaitsTemplates && pl.mayWaitForRouter() {
+		return placement{outcome: delayed} // A peer may have the client's template, or a later one.
+	}
+	slot := pl.lockTemplate(j) // until the end, so that flows that begin together agree
 	defer slot.Unlock()
 
 	var at placement
 	if slot.entry == nil {
-		if pl.balancer.TemplatesUnsynced && pl.mayWaitForRouter() {
-			return placement{outcome: delayed} // A peer may have the client's template.
-		}
 		at = pl.placeNewClient(j, &slot)
 	} else {
-		bound, holds := pl.followTemplate(j, pl.balancer.findHash(slot.host()))
-		if !holds && pl.isHeldByTCP(slot.host()) {
-			// A browser stays with TCP, and keeps its session. For a client without TCP, the template expires.
-			return placement{outcome: delayed}
-		}
-		slot.renew(pl.millis, pl.balancer)
-		if holds {
-			return bound
-		}
-		at = pl.placeMovingClient(j, &slot)
+		at = pl.placeKnownClient(j, &slot)
 	}
-	at.movesClient = true
+	at.bindsClient = true
 	return at
 }
 
-// placeNewClient places the first flow of a client, and binds the client to that host if there is room.
+// placeNewClient places the first flow of a client, and gives the client a template if there is room.
 func (pl placer) placeNewClient(j *job, slot *templateSlot) placement {
-	t := &pl.engine.templates
-	hasRoom := slot.bind(0, pl.millis, false) // the host follows when it is known
-	if !hasRoom {
-		t.markFull(pl.now)
+	isAdmitted := isSYN(j.hdr) || slot.admitsUDPClient(j.service)
+	if !isAdmitted || !slot.add() {
+		j.service.markFull(pl.now)
 	}
 
-	// If the table was full, the client may have had flows already, which were placed by the stateless rule.
+	// If there has been no room, the client may have had flows already, which the hash has placed.
 	var at placement
-	var found bool
-	if t.wasFull(pl.balancer.Persistence, pl.now) {
-		at.peer, found = pl.placeStateless(j)
+	var isHashed bool
+	if pl.hashesClients() && j.service.wasFull(pl.balancer.Persistence, pl.now) {
+		at.peer, isHashed = pl.chooseByHash(j, nil)
 	}
-	if !found {
+	if !isHashed {
 		at = pl.placeByLoad(j)
 	}
-	if !hasRoom {
+	if slot.entry == nil {
 		return at
 	}
 
-	if host := pl.findCandidate(at.peer); host != nil && at.hasHost() {
-		slot.bind(host.Hash, pl.millis, pl.balancer.TemplatesUnsynced)
-	} else {
-		slot.Delete(slot.entry)
+	switch host := pl.findCandidate(at.peer); {
+	case !at.hasHost() || !host.KeepsClients():
+		slot.remove()
+	case isSYN(j.hdr):
+		slot.setHost(host.Hash, 0)
+	default:
+		slot.bind(host.Hash)
 	}
 	return at
 }
 
-// placeMovingClient places a flow of a client whose host cannot serve it. All such flows go to the same other host.
-func (pl placer) placeMovingClient(j *job, slot *templateSlot) placement {
-	peer, canGo := pl.findUsable(j, pl.balancer.findHash(slot.proposedHost()))
+// placeKnownClient places a flow of a client that has a template.
+func (pl placer) placeKnownClient(j *job, slot *templateSlot) placement {
+	if !slot.isProven() {
+		slot.setLastUse(pl.now)
+	}
+	host := pl.balancer.findHash(slot.host())
+	isElsewhere := host == nil || host.ID != ""
+	if pl.balancer.IgnoresTemplates && isElsewhere {
+		return pl.placeMovingClient(j, slot, host)
+	}
+
+	peer, canGo := pl.findUsable(j, host)
+	switch {
+	case canGo:
+		if !isSYN(j.hdr) && slot.isProven() {
+			slot.renew(pl.now)
+		}
+		return placement{peer: peer, purpose: purpose{hasSession: slot.isProven()}}
+	case pl.isAwaited(host):
+		return placement{outcome: delayed}
+	case pl.isHeldByTCP(slot.host()):
+		// A browser stays with TCP, and keeps its session. For a client without TCP, the template expires.
+		return placement{outcome: delayed}
+	}
+	return pl.placeMovingClient(j, slot, host)
+}
+
+// isAwaited reports whether the clients of a host wait for it, since a router may only be restarting. The host is nil
+// if it is unknown.
+func (pl placer) isAwaited(host *choice.Candidate) bool {
+	if host == nil {
+		// A new router has not heard of all peers yet, and least of all of one whose router restarts, too.
+		return pl.balancer.Joining || pl.mayWaitForRouter()
+	}
+	return host.Awaited
+}
+
+// placeMovingClient places a flow that cannot go to its client's host, which is nil if it is unknown.
+func (pl placer) placeMovingClient(j *job, slot *templateSlot, from *choice.Candidate) placement {
+	peer, found := pl.chooseSubstitute(j, from, nil)
 	at := placement{peer: peer}
-	if !canGo {
+	if !found {
 		at = pl.placeByLoad(j)
 	}
 
-	host := pl.findCandidate(at.peer)
-	switch {
-	case host == nil || !at.hasHost():
-	case isSYN(j.hdr), pl.balancer.twin != nil:
-		slot.propose(host.Hash)
-	default: // UDP has no handshake that could confirm the move
-		slot.bind(host.Hash, pl.millis, false)
+	to := pl.findCandidate(at.peer)
+	awaitsHandshake := pl.balancer.twin != nil
+	if isSYN(j.hdr) {
+		awaitsHandshake = !slot.isProven() || pl.view.canSupervise(at.peer)
+	}
+	if at.hasHost() && to.KeepsClients() && !awaitsHandshake {
+		slot.bind(to.Hash)
 	}
 	return at
-}
-
-// followTemplate places a flow at the host that its client is bound to, which is nil if it is unknown. It fails if the
-// client has to move.
-func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, holds bool) {
-	if host == nil {
-		// A new router has not heard of a peer whose router restarts, too.
-		return placement{outcome: delayed}, pl.mayWaitForRouter()
-	}
-	if peer, canGo := pl.findUsable(j, host); canGo {
-		// A guess moves no client. It only lets the engine notice sooner that the peer ignores this SYN.
-		return placement{peer: peer, isSupervised: pl.ejectionOf(j, peer) == choice.NoHandshake}, true
-	}
-	return placement{outcome: delayed}, host.Awaited
 }
 
 // isHeldByTCP reports whether the service has a twin, whose clients stay with a host.
 func (pl placer) isHeldByTCP(hash uint32) bool {
-	if pl.balancer.twin == nil {
+	twin := pl.balancer.twin
+	if twin == nil {
 		return false
 	}
-	host := pl.balancer.twin.currentBalancer().findHash(hash)
-	if host == nil {
-		return false
-	}
-	return host.Usable || host.Awaited
+	tcp := twin.currentBalancer()
+	return !tcp.IgnoresTemplates && tcp.findHash(hash).KeepsClients()
 }
 
-// placeStateless chooses the same host for all flows of a client. That is this host, where the kernel also
-// leaves what exceeds the rate of SYNs. If it cannot serve, rendezvous hashing decides.
-func (pl placer) placeStateless(j *job) (peer PeerID, found bool) {
-	var best uint64
-	var input [20]byte
-	client := bytes16(pl.view.templateKey(j.key).Client)
-	copy(input[4:], client[:])
-	for i := range pl.balancer.Hosts {
-		id, canGo := pl.findUsable(j, &pl.balancer.Hosts[i])
-		if !canGo {
-			continue
-		}
-		if id == ThisHost {
-			return ThisHost, true
-		}
-		be.PutUint32(input[:], pl.balancer.Hosts[i].Hash)
-		if score := pl.engine.keyedHash(input[:]); score >= best {
-			best = score
-			peer = id
-			found = true
-		}
-	}
-	return peer, found
-}
-
-// findClientsHost returns the host that a flow's client is bound to, or else the one that is proposed for it, if the
-// flow can go there and has not been there.
-func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
-	if !pl.balancer.isPersistent() {
+// chooseSubstitute chooses a host for a client whose own host cannot serve a flow. That one is nil if it is unknown.
+func (pl placer) chooseSubstitute(j *job, from *choice.Candidate, tried excludedHosts) (peer PeerID, found bool) {
+	if !pl.hashesClients() {
 		return NoPeer, false
 	}
-	slot := pl.engine.templates.lock(pl.view.templateKey(j.key))
-	defer slot.Unlock()
-	if slot.entry == nil {
-		return NoPeer, false
-	}
-	for _, hash := range [...]uint32{slot.host(), slot.proposedHost()} {
-		if peer, canGo := pl.findUsable(j, pl.balancer.findHash(hash)); canGo && !slices.Contains(tried, peer) {
+	// If only the path to the client's host is broken, that host probably cannot reach this one either. The client would
+	// move back each time that it dials there. A third host can serve it for both.
+	if from != nil && from.IsCutOff {
+		if peer, found := pl.chooseByHash(j, append(excludedHosts{ThisHost}, tried...)); found {
 			return peer, true
 		}
 	}
-	return NoPeer, false
+	return pl.chooseByHash(j, tried)
+}
+
+// findClientsHost returns the host that a flow's client is bound to, if the flow can go there and has not been there.
+// Otherwise it returns the client's substitute.
+func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
+	if !pl.balancer.bindsClients() || pl.balancer.IgnoresTemplates {
+		return NoPeer, false
+	}
+	slot := pl.lockTemplate(j)
+	defer slot.Unlock()
+	var host *choice.Candidate
+	if slot.entry != nil {
+		host = pl.balancer.findHash(slot.host())
+	}
+	if peer, canGo := pl.findUsable(j, host); canGo && !slices.Contains(tried, peer) {
+		return peer, true
+	}
+	return pl.chooseSubstitute(j, host, tried)
+}
+
+// mustSeeHandshake reports whether a flow's client is to be bound to a host by a handshake that the engine supervises.
+func (pl placer) mustSeeHandshake(j *job, peer PeerID) bool {
+	host := pl.findCandidate(peer)
+	if !pl.balancer.bindsClients() || !host.KeepsClients() {
+		return false
+	}
+	slot := pl.lockTemplate(j)
+	defer slot.Unlock()
+	if slot.entry == nil {
+		return false
+	}
+	// A Steering shows the engine a local connection only when it ends, which may be hours later.
+	wouldBeProvenLate := !slot.isProven() && peer == ThisHost && pl.engine.cfg.Steering != nil
+	return slot.host() != host.Hash || wouldBeProvenLate
+}
+
+// bindClient binds a flow's client to the host that serves it now, if that host may keep it.
+func (pl placer) bindClient(j *job, peer PeerID) {
+	host := pl.findCandidate(peer)
+	if !pl.balancer.bindsClients() || !host.KeepsClients() {
+		return
+	}
+	slot := pl.lockTemplate(j)
+	defer slot.Unlock()
+	if slot.entry != nil {
+		slot.bind(host.Hash)
+	}
 }

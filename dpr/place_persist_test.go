@@ -2,7 +2,7 @@ package dpr_test
 
 import (
 	"encoding/binary"
-	"maps"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -14,8 +14,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 const persistence = 5 * time.Minute
@@ -25,9 +27,15 @@ const dropped, wasReset = "dropped", "reset"
 
 // setCandidates makes both services persistent. Hosts are usable, unless a word says otherwise.
 func (b *fixture) setCandidates(states map[string]string, edits ...func(*choice.Constraints)) {
+	b.setCandidatesOf("web", states, edits...)
+	b.setCandidatesOf("dns", states, edits...)
+}
+
+func (b *fixture) setCandidatesOf(service string, states map[string]string, edits ...func(*choice.Constraints)) {
 	r := &choice.Constraints{Persistence: persistence}
 	for i, id := range []string{"self", "h2", "h3"} {
 		c := choice.Candidate{ID: id, Hash: uint32(i + 1), Usable: states[id] == "", Awaited: states[id] == "awaited"}
+		c.IsCutOff = states[id] == "cut off"
 		if i == 0 {
 			c.ID = ""
 		}
@@ -36,14 +44,71 @@ func (b *fixture) setCandidates(states map[string]string, edits ...func(*choice.
 	for _, edit := range edits {
 		edit(r)
 	}
-	require.NoError(b.t, b.SetConstraints("web", *r))
-	require.NoError(b.t, b.SetConstraints("dns", *r))
+	require.NoError(b.t, b.SetConstraints(service, *r))
+}
+
+// hostHashes are those that setCandidates gives the hosts.
+var hostHashes = map[string]uint32{"self": 1, "h2": 2, "h3": 3}
+
+// snapshotWith returns the hosts, with unequal weights. Those that have a state get no new clients.
+func snapshotWith(states map[string]string) *lb.Snapshot {
+	snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 2}, {ID: "h3", Weight: 3}}}
+	for i, id := range []string{"self", "h2", "h3"} {
+		if states[id] != "" {
+			snap.Hosts[i].Flags |= lb.Unhealthy
+		}
+	}
+	return snap
+}
+
+// setStates is setCandidates, and also keeps new clients away from the hosts that have a state.
+func (b *fixture) setStates(states map[string]string, edits ...func(*choice.Constraints)) {
+	for _, service := range []string{"web", "dns"} {
+		require.NoError(b.t, b.SetSnapshot(service, b.policy, snapshotWith(states), nil, b.now))
+	}
+	b.setCandidates(states, edits...)
+}
+
+// listTemplates returns the templates that peers could get.
+func (b *fixture) listTemplates() (list []choice.Template) {
+	for _, t := range b.Templates(b.now) {
+		list = append(list, t)
+	}
+	return list
 }
 
 // A persistentClient is a client that opens flows from ever new ports.
 type persistentClient struct {
 	*fixture
 	from, to netip.AddrPort
+}
+
+func (v *persistentClient) service() string {
+	return map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()]
+}
+
+// hear lets a peer tell of the client's template.
+func (v *persistentClient) hear(host string, version uint32, idle time.Duration) {
+	client := v.from.Addr()
+	if client.Is6() {
+		client = netip.PrefixFrom(client, 64).Masked().Addr()
+	}
+	template := choice.Template{Client: client, Host: hostHashes[host], Version: version, Idle: idle}
+	v.MergeTemplates(v.service(), slices.Values([]choice.Template{template}), v.now)
+}
+
+// bindTo binds the client, as its host does after a handshake.
+func (v *persistentClient) bindTo(host string) { v.hear(host, uint32(v.now.Unix()), 0) }
+
+// hashedHost returns the host that the default policy of a persistent service would choose for the client.
+func (v *persistentClient) hashedHost(states map[string]string) string {
+	snap := snapshotWith(states)
+	flow := v.Hash(v.proto(), dpr.FlowKey{Client: v.from, Frontend: v.to})
+	chosen := policies.Rendezvous{By: policies.ByClient}.Build(snap).Pick(flow, 0)
+	if chosen.Action == lb.Serve {
+		return "self"
+	}
+	return snap.Hosts[chosen.Host].ID
 }
 
 // dial opens a flow, and returns who gets it. With port 53 it is UDP.
@@ -123,15 +188,13 @@ func TestIPv6ClientIsKnownByItsPrefix(t *testing.T) {
 			entry.setCandidates(nil)
 			require.Equal(t, "h2", dial(entry, tt.first), name)
 
-			restarted := newFixture(t, dpr.Config{})
-			restarted.setCandidates(nil)
-			for template := range entry.Templates(entry.now) {
-				restarted.MergeTemplate(&template, restarted.now)
+			entry.choose("h3")
+			require.Equal(t, tt.want, dial(entry, tt.second), name)
+
+			hash := func(from string) uint64 {
+				return entry.Hash(dpr.TCP, dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr(from), 1000), Frontend: to}).Client
 			}
-			for _, b := range []*fixture{entry, restarted} {
-				b.choose("h3")
-				require.Equal(t, tt.want, dial(b, tt.second), name)
-			}
+			require.Equal(t, tt.want == "h2", hash(tt.first) == hash(tt.second), "%s: policies know a client in the same way", name)
 		}
 	}
 }
@@ -145,154 +208,300 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 		v.choose("h3")
 		require.Equal(t, []string{"h2", "self"}, []string{v.dial(), other.dial()})
 
-		v.advance(persistence - time.Second)
-		v.RenewTemplate(v.proto(), dpr.FlowKey{Client: v.from, Frontend: v.to}, "h3", v.now)
-		v.advance(time.Second)
-		v.ExpireTemplates(v.now)
-		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")
-
-		require.NoError(t, v.SetConstraints(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], choice.Constraints{}))
+		require.NoError(t, v.SetConstraints(v.service(), choice.Constraints{}))
 		require.Equal(t, "h3", v.dial())
 		v.ExpireTemplates(v.now)
-		require.Empty(t, slices.Collect(v.Templates(v.now)))
+		require.False(t, v.HasTemplates())
 	})
 }
 
-func TestTemplateHoldsForAllPortsAtOneAddress(t *testing.T) {
+func TestTemplateLastsWhileItsClientHasFlows(t *testing.T) {
+	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
+		idle := v.next()
+		v.bindTo("self")
+		idle.bindTo("self")
+		open := dpr.FlowInfo{Proto: v.proto(), FlowKey: dpr.FlowKey{Client: v.from, Frontend: v.to}, State: flowstate.Established}
+		interval := choice.ListingInterval(persistence)
+		renewals := 0
+		for range 2 * persistence / interval {
+			v.advance(interval)
+			round := v.NextTemplateRound()
+			v.RenewTemplate(&open, v.now)
+			for range v.TemplateNews(round, v.now) {
+				renewals++
+			}
+		}
+		require.InDelta(t, 6, renewals, 2, "the peers hear of only a few uses in a persistence")
+		require.Equal(t, "h2", idle.dial())
+
+		v.advance(interval + persistence - time.Second) // The flow has ended just before the next listing.
+		host, isBound := v.FindTemplate(open.Proto, open.FlowKey, v.now)
+		require.True(t, isBound)
+		require.Empty(t, host.ID)
+		v.advance(persistence/4 + 2*time.Second)
+		require.Equal(t, "h2", v.dial())
+	})
+}
+
+func TestTemplateHoldsAtAllPortsAndAddresses(t *testing.T) {
 	second := netip.MustParseAddr("198.51.100.11")
 	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
 	b.setCandidates(nil)
 	require.Equal(t, "h2", (&persistentClient{b, client, vip}).dial())
 	b.choose("h3")
 	require.Equal(t, "h2", (&persistentClient{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
-	require.Equal(t, "h3", (&persistentClient{b, client, netip.AddrPortFrom(second, 443)}).dial())
+	require.Equal(t, "h2", (&persistentClient{b, client, netip.AddrPortFrom(second, 443)}).dial())
 	require.Equal(t, "h3", (&persistentClient{b, client, dns}).dial(), "another service")
 	require.EqualValues(t, 80, b.Hash(dpr.TCP, dpr.FlowKey{Client: client6, Frontend: vip6}).Object, "the service has several ports")
 }
 
+// The substitute is the host that the default policy would choose, whatever the service's own policy says.
 func TestClientWaitsOrMoves(t *testing.T) {
 	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
-		require.Equal(t, "h2", v.dial())
-		v.choose("h3")
-		v.setCandidates(map[string]string{"h2": "awaited"})
-		require.Equal(t, dropped, v.dial())
-		v.setCandidates(nil)
-		require.Equal(t, "h2", v.dial())
-		v.setCandidates(map[string]string{"h2": "unhealthy"})
-		require.Equal(t, "h3", v.dial())
-		v.choose("self")
-		require.Equal(t, "h3", v.dial(), "flows that begin together agree")
-		v.complete("h3", false)
-		v.setCandidates(nil)
-		v.choose("h2")
-		require.Equal(t, "h3", v.dial(), "it does not go back")
+		failing := map[string]string{"h2": "unhealthy"}
+		substitutes := map[string]bool{}
+		for range 20 {
+			v = v.next()
+			v.bindTo("h2")
+			v.setStates(map[string]string{"h2": "awaited"})
+			require.Equal(t, dropped, v.dial())
+			v.setStates(nil)
+			require.Equal(t, "h2", v.dial())
+
+			v.setStates(failing)
+			substitute := v.hashedHost(failing)
+			substitutes[substitute] = true
+			require.Equal(t, substitute, v.dial())
+			require.Equal(t, substitute, v.dial(), "flows that begin together agree")
+			v.complete(substitute, false)
+			v.setStates(nil)
+			require.Equal(t, substitute, v.dial(), "it does not go back")
+		}
+		require.Len(t, substitutes, 2)
 	})
 }
 
-func TestFloodEvictsNoClient(t *testing.T) {
+// If this host took the client, its old host would take it back whenever it dials there.
+func TestBrokenPathMovesClientsToAThirdHost(t *testing.T) {
+	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
+		v.setStates(map[string]string{"h2": "cut off"})
+		for range 20 {
+			v = v.next()
+			v.bindTo("h2")
+			require.Equal(t, "h3", v.dial())
+		}
+		v.setStates(map[string]string{"h2": "cut off", "h3": "unhealthy"})
+		require.Equal(t, "self", v.dial())
+	})
+}
+
+func TestForgedSYNsBindNobody(t *testing.T) {
+	v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 256}), client, vip}
+	v.setCandidates(nil)
+	v.bindTo("h3")
+	round := v.NextTemplateRound()
+	forged := v
+	for range 2000 {
+		forged = forged.next()
+		forged.dial()
+		forged.complete("h2", true)
+	}
+	for range v.TemplateNews(round, v.now) {
+		t.Fatal("a peer hears of a forged client")
+	}
+	require.Equal(t, flowcount.Usage{Used: 1, Limit: 512}, v.Usage()[flowcount.BoundClients])
+
+	late := forged.next()
+	late.bindTo("self")
+	require.Len(t, v.listTemplates(), 2, "a real client finds room")
+	v.advance(persistence - time.Second)
+	require.Equal(t, "self", late.dial())
+	v.advance(time.Second)
+	require.Empty(t, v.listTemplates(), "a SYN alone renews nothing")
+}
+
+func TestForgedDatagramsBindAtALimitedRate(t *testing.T) {
+	v := &persistentClient{newFixture(t, dpr.Config{}), client, dns}
+	v.setStates(nil)
+	for range 3 {
+		for range 3000 {
+			v = v.next()
+			v.dial()
+		}
+		v.advance(time.Second)
+	}
+	require.InDelta(t, 3000, len(v.listTemplates()), 10)
+	for range 20 {
+		v = v.next()
+		require.Equal(t, v.hashedHost(nil), v.dial(), "the client may have come during the flood")
+	}
+
+	v = &persistentClient{newFixture(t, dpr.Config{MaxFlows: 256}), client, dns}
+	v.setStates(nil)
+	for range 1000 {
+		v = v.next()
+		v.dial()
+	}
+	require.Len(t, v.listTemplates(), 256, "half of the table is left for TCP")
+}
+
+// The policy here would send all new clients to h2.
+func TestFullTableLeavesNewClientsToTheHash(t *testing.T) {
 	eachPersistentClient(t, dpr.Config{MaxFlows: 256}, func(t *testing.T, v *persistentClient) {
-		require.Equal(t, "h2", v.dial())
-		v.choose("h3")
+		v.setStates(nil)
+		v.bindTo("h3")
 		late := v.next()
 		for range 1000 {
-			late.dial()
+			late.bindTo("h2")
 			late = late.next()
 		}
-		require.Len(t, slices.Collect(v.Templates(v.now)), 512)
 		require.Equal(t, flowcount.Usage{Used: 512, Limit: 512}, v.Usage()[flowcount.BoundClients])
-		for range 300 { // the flood's flows end, and its templates stay
-			v.advance(time.Second / 4)
+		require.Equal(t, "h3", v.dial(), "no bound client is evicted")
+		for late.hashedHost(nil) == "h2" {
+			late = late.next()
 		}
-		require.Equal(t, "h2", v.dial())
-		require.Equal(t, "self", late.dial())
+		require.Equal(t, late.hashedHost(nil), late.dial())
 
-		v.setCandidates(map[string]string{"self": "unhealthy"})
-		hosts := map[string]int{}
-		for other := late.next(); hosts["h2"] == 0 || hosts["h3"] == 0; other = other.next() {
-			first := other.dial()
-			require.Equal(t, first, other.dial())
-			hosts[first]++
-			require.Less(t, hosts[first], 30)
-		}
-
-		v.setCandidates(nil)
-		v.advance(persistence - time.Minute)
+		v.advance(persistence)
 		v.ExpireTemplates(v.now)
-		require.Equal(t, "self", late.dial(), "there is room, but it has had none")
+		require.Equal(t, late.hashedHost(nil), late.dial(), "there is room, but it has had none")
 		v.advance(2 * persistence)
-		require.Equal(t, "h3", late.next().dial())
+		require.Equal(t, "h2", late.dial())
 	})
 }
 
-func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
+func TestClientStaysWhereItWasLastServed(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
-	v.setCandidates(nil)
+	v.setStates(nil)
+	v.bindTo("h2")
+	substitute := v.hashedHost(map[string]string{"h2": "refuses"})
 	require.Equal(t, "h2", v.dial())
 	first := *v
 	require.Equal(t, "h2", v.dial())
-	v.choose("h3")
-	require.Equal(t, "h3", first.refuseAt("h2"))
-	v.choose("self")
-	require.Equal(t, "h3", v.refuseAt("h2"), "it follows the first")
-	first.complete("h3", false)
-	require.Equal(t, "h3", v.dial())
-	require.Equal(t, "self", v.refuseAt("h3"))
-	v.complete("self", false)
-	require.Equal(t, "h3", v.dial())
+	require.Equal(t, substitute, first.refuseAt("h2"))
+	require.Equal(t, substitute, v.refuseAt("h2"))
+	first.complete(substitute, false)
+	require.Equal(t, substitute, v.dial(), "although h2 still passes its check")
 }
 
 // A forger sees no SYN-ACK, so it cannot acknowledge one.
 func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
-	for name, leaveH2 := range map[string]func(v *persistentClient) string{
-		"the first SYN is refused": func(v *persistentClient) string { return v.refuseAt("h2") },
-		"the host drains": func(v *persistentClient) string {
-			v.setCandidates(map[string]string{"h2": "draining"})
+	for name, leaveH2 := range map[string]func(v *persistentClient, states map[string]string) string{
+		"the SYN is refused": func(v *persistentClient, states map[string]string) string {
+			v.setStates(states)
+			require.Equal(t, "h2", v.dial())
+			return v.refuseAt("h2")
+		},
+		"the host is unhealthy": func(v *persistentClient, states map[string]string) string {
+			states["h2"] = "unhealthy"
+			v.setStates(states)
 			return v.dial()
 		},
 	} {
-		for _, next := range []string{"h3", "self"} {
+		for next, other := range map[string]string{"h3": "self", "self": "h3"} {
 			for _, ends := range [][2]netip.AddrPort{{client, vip}, {client6, vip6}} {
 				for _, isForged := range []bool{false, true} {
 					v := &persistentClient{newFixture(t, small), ends[0], ends[1]}
-					v.setCandidates(nil)
-					require.Equal(t, "h2", v.dial())
-					v.choose(next)
-					other := leaveH2(v)
-					require.Contains(t, []string{"h3", "self"}, other, name)
-					v.complete(other, isForged)
-					v.setCandidates(nil)
-					require.Equal(t, map[bool]string{false: other, true: "h2"}[isForged], v.dial(), name)
+					v.setStates(nil)
+					v.bindTo("h2")
+					require.Equal(t, next, leaveH2(v, map[string]string{other: "unhealthy"}), name)
+					v.complete(next, isForged)
+					v.setStates(nil)
+					require.Equal(t, map[bool]string{false: next, true: "h2"}[isForged], v.dial(), name)
 				}
 			}
 		}
 	}
 }
 
-func TestBoundClientHasOneSubstitute(t *testing.T) {
+// The kernel has taken a connection without the router, and the datapath reports its handshake.
+func TestOnlyAnUnboundClientIsBoundByItsServingHost(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, vip}
+	bound := v.next()
+	direct := bound.next()
+	v.setCandidates(nil, func(c *choice.Constraints) { c.Direct = []netip.Prefix{netip.PrefixFrom(direct.from.Addr(), 32)} })
+	bound.bindTo("h3")
+	require.Equal(t, "self", direct.dial())
+	direct.complete("self", false)
+	for _, c := range []*persistentClient{v, bound, direct} {
+		v.ProveClient("web", c.from.Addr(), v.now)
+	}
+	require.Equal(t, []string{"self", "h3"}, []string{v.dial(), bound.dial()})
+	require.Len(t, v.listTemplates(), 2, "a monitor must keep no drain waiting")
+}
+
+func TestDryRunFollowsNoTemplate(t *testing.T) {
 	eachPersistentClient(t, small, func(t *testing.T, v *persistentClient) {
-		require.Equal(t, "h2", v.dial())
-		v.complete("h2", false)
-		require.Equal(t, "h2", v.dial())
-		if v.proto() == dpr.UDP {
-			require.Equal(t, dpr.Drop, v.fromPeer("h2", v.portUnreachable()).Verdict)
-		}
-
-		substitutes := map[string]bool{}
-		for _, preferred := range []string{"h3", "self", "h3", "self"} {
-			v.choose(preferred)
-			host := v.dial() // from another port
-			if v.proto() == dpr.TCP {
-				host = v.refuseAt("h2")
-			}
-			v.complete(host, false)
-			substitutes[host] = true
-		}
-		require.Len(t, substitutes, 1)
-		require.Subset(t, []string{"h3", "self"}, slices.Collect(maps.Keys(substitutes)))
-
-		v.advance(time.Minute)
-		require.Equal(t, "h2", v.dial(), "the client is still bound")
+		v.choose("self")
+		v.setStates(nil, func(c *choice.Constraints) { c.IgnoresTemplates = true })
+		v.bindTo("h2")
+		require.Equal(t, "self", v.dial())
+		v.complete("self", false)
+		v.choose("h3")
+		v.setStates(nil)
+		require.Equal(t, "self", v.dial(), "its session is here now")
 	})
+}
+
+// A host that drains with --keep serves whoever dials it, but is no place for a client to stay.
+func TestLeavingHostTakesNoClientFromItsPeers(t *testing.T) {
+	eachPersistentClient(t, small, func(t *testing.T, v *persistentClient) {
+		v.choose("self")
+		v.setStates(map[string]string{"self": "draining"}, func(c *choice.Constraints) { c.IgnoresTemplates = true })
+		v.bindTo("h2")
+		for _, c := range []*persistentClient{v, v.next()} {
+			require.Equal(t, "self", c.dial())
+			c.complete("self", false)
+		}
+		require.Len(t, v.listTemplates(), 1)
+		require.Equal(t, hostHashes["h2"], v.listTemplates()[0].Host)
+	})
+}
+
+func TestBoundClientWaitsForASilentHost(t *testing.T) {
+	for name, tt := range map[string]struct {
+		isBound  bool
+		state    string // of h2, from the second repetition on
+		leavesAt int    // the repetition after which another host gets the SYN; 0 for none
+	}{
+		"a new client":              {leavesAt: 1},
+		"the router is away":        {isBound: true, state: "awaited"},
+		"the host is gone":          {isBound: true, state: "unreachable", leavesAt: 2},
+		"the host seems to be well": {isBound: true, leavesAt: 4},
+	} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.setStates(nil)
+		if tt.isBound {
+			v.bindTo("h2")
+		}
+		require.Equal(t, "h2", v.dial())
+		leftAt := 0
+		for repetition := 1; repetition <= 6 && leftAt == 0; repetition++ {
+			v.advance(time.Second)
+			v.fromNetwork(dprtest.TCP(v.from, v.to, dprtest.Options{Flags: syn, Seq: uint32(v.from.Port())}))
+			for _, p := range (handshake{fixture: v.fixture}).after(160 * time.Millisecond) {
+				if v.hostOf(p) != "h2" {
+					leftAt = repetition
+				}
+			}
+			v.setStates(map[string]string{"h2": tt.state})
+		}
+		require.Equal(t, tt.leavesAt, leftAt, name)
+	}
+}
+
+// The client has begun a session at the substitute, and must not lose that one, too, when its first server is back.
+func TestRefusedUDPClientStaysAtItsSubstitute(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, dns}
+	v.setStates(nil)
+	require.Equal(t, "h2", v.dial())
+	require.Equal(t, dpr.Drop, v.fromPeer("h2", v.portUnreachable()).Verdict)
+	for _, preferred := range []string{"h3", "self"} {
+		v.choose(preferred)
+		require.Equal(t, v.hashedHost(map[string]string{"h2": "refuses"}), v.dial())
+	}
+	v.advance(time.Minute)
+	require.Equal(t, v.hashedHost(map[string]string{"h2": "refuses"}), v.dial())
 }
 
 // portUnreachable returns the marked error with which a peer refuses the last datagram.
@@ -304,76 +513,111 @@ func (v *persistentClient) portUnreachable() []byte {
 	return dprtest.ICMPError(v.to.Addr(), datagram, 3, 3, refusalWindow, 8)
 }
 
-// A deploy has moved a client to h3, and then its entry host's router restarts. The client still has a flow at its old
-// host, and one peer has an old copy of the template.
+// A deploy has moved a client to h3, and then the router of its old host restarts. The client still has a flow there.
 func TestOldFlowDoesNotBringAClientBack(t *testing.T) {
-	for _, ages := range [][]time.Duration{{time.Minute, time.Second}, {time.Second, time.Minute}} {
-		v := &persistentClient{newFixture(t, small), client, vip}
-		v.setCandidates(nil, func(c *choice.Constraints) { c.TemplatesUnsynced = true })
-		hostAtAge := map[time.Duration]uint32{time.Minute: 1, time.Second: 3}
-		for _, age := range ages {
-			v.RenewTemplate(dpr.TCP, dpr.FlowKey{Client: client, Frontend: vip}, "", v.now)
-			v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: hostAtAge[age], Idle: age}, v.now)
-		}
-		v.setCandidates(nil)
-		require.Equal(t, "h3", v.dial())
-	}
+	v := &persistentClient{newFixture(t, small), client, vip}
+	v.setCandidates(nil, func(c *choice.Constraints) { c.LacksTemplates = true })
+	old := dpr.FlowInfo{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, State: flowstate.Established}
+	v.RenewTemplate(&old, v.now)
+	require.Equal(t, "self", v.dial())
+	v.hear("h3", 1, time.Minute)
+	v.setCandidates(nil)
+	v.RenewTemplate(&old, v.now)
+	require.Equal(t, "h3", v.dial())
 }
 
 func TestClientsMoveAtOnce(t *testing.T) {
 	for port := range uint16(800) { // with some ports, the two handshakes collide
 		first := &persistentClient{newFixture(t, small), netip.AddrPortFrom(client.Addr(), port), vip}
 		second := first.next()
-		first.setCandidates(nil)
-		require.Equal(t, "h2h2", first.dial()+second.dial())
-		first.choose("h3")
-		first.setCandidates(map[string]string{"h2": "draining"})
+		first.setStates(map[string]string{"self": "unhealthy", "h2": "unhealthy"})
+		first.bindTo("h2")
+		second.bindTo("h2")
 		require.Equal(t, "h3h3", first.dial()+second.dial())
 		first.complete("h3", false)
 		second.complete("h3", false)
-		first.setCandidates(nil)
+		first.setStates(nil)
 		require.Equal(t, "h3h3", first.dial()+second.dial())
 	}
 }
 
-func TestMergedTemplates(t *testing.T) {
-	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
-	merge := func(host uint32, idle time.Duration, provisional bool) string {
-		v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: provisional}, v.now)
-		defer v.advance(time.Second)
-		return v.dial()
+func TestOrderOfCopiesDoesNotMatter(t *testing.T) {
+	type copyOf struct {
+		host    string
+		version uint32
+		idle    time.Duration
 	}
-	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
-	v.setCandidates(nil, func(r *choice.Constraints) { r.TemplatesUnsynced = true })
-	require.Equal(t, "h2", v.dial())
-	require.Equal(t, "h3", merge(3, time.Minute, false), "a provisional one gives way")
-	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
-	require.Equal(t, "h3", merge(2, 0, true), "a provisional one")
-	require.Equal(t, "h3", merge(2, -time.Hour, false), "one from the future")
-	require.Equal(t, "self", merge(1, 0, false), "a newer one")
-	for _, odd := range []choice.Template{{}, {Service: "web"}, {Service: "web", Client: client.Addr(), Frontend: router}} {
-		v.MergeTemplate(&odd, v.now)
+	copies := []copyOf{{"self", 0, 0}, {"h2", 7, time.Minute}, {"h3", 7, 2 * time.Minute}, {"self", 6, time.Second}, {"self", 9, persistence}}
+	random := rand.New(rand.NewPCG(1, 2))
+	v := &persistentClient{from: client, to: vip}
+	wins := map[uint32]int{}
+	for range 40 {
+		v = v.next()
+		var results []choice.Template
+		for range 5 {
+			v.fixture = newFixture(t, small)
+			v.setCandidates(nil)
+			for _, i := range random.Perm(len(copies)) {
+				v.hear(copies[i].host, copies[i].version, copies[i].idle)
+			}
+			results = append(results, v.listTemplates()...)
+		}
+		require.Len(t, slices.Compact(results), 1)
+		require.EqualValues(t, 7, results[0].Version, "the copy whose time is over does not count")
+		require.Zero(t, results[0].Idle)
+		wins[results[0].Host]++
 	}
-	require.Len(t, slices.Collect(v.Templates(v.now)), 1)
+	require.Greater(t, min(wins[hostHashes["h2"]], wins[hostHashes["h3"]]), 10, "no host wins all ties")
 }
 
-// A client has come while its router was new. Long afterwards, a peer that restarts brings an outdated copy.
-func TestTemplateIsNotProvisionalForEver(t *testing.T) {
-	for name, use := range map[string]func(*persistentClient){
-		"a new flow": func(v *persistentClient) { v.dial() },
-		"an open flow": func(v *persistentClient) {
-			v.RenewTemplate(dpr.TCP, dpr.FlowKey{Client: v.from, Frontend: v.to}, "h2", v.now)
-		},
-	} {
-		v := &persistentClient{newFixture(t, small), client, vip}
-		v.setCandidates(nil, func(r *choice.Constraints) { r.TemplatesUnsynced = true })
-		require.Equal(t, "h2", v.dial())
-		v.setCandidates(nil)
-		v.advance(time.Second)
-		use(v)
-		v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: 3, Idle: time.Minute}, v.now)
-		require.Equal(t, "h2", v.dial(), name)
+// A peer whose clock is a little late still has the template that the client had before, after many moves.
+func TestClientThatComesBackKeepsItsNewHost(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, dns}
+	v.setCandidates(nil)
+	oldVersion := uint32(v.now.Unix()) + 100
+	v.hear("h3", oldVersion, 0)
+	v.advance(persistence)
+	require.Equal(t, "h2", v.dial())
+	v.hear("h3", oldVersion, persistence-time.Second)
+	require.Equal(t, "h2", v.dial())
+}
+
+// A move wins even if the template was made by a host whose clock is far ahead.
+func TestMoveBeatsAnyVersion(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, dns}
+	v.setStates(map[string]string{"self": "unhealthy", "h3": "unhealthy"})
+	v.hear("h3", 1<<32-2, 0)
+	require.Equal(t, "h2", v.dial())
+	v.setStates(nil)
+	v.hear("h3", 1<<32-2, 0)
+	require.Equal(t, "h2", v.dial())
+}
+
+func TestHostRepeatsWhatOthersMayLack(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, vip}
+	v.setCandidates(nil)
+	isRepeated := func(host string, version uint32) bool {
+		round := v.NextTemplateRound()
+		v.hear(host, version, 0)
+		for range v.TemplateNews(round, v.now) {
+			return true
+		}
+		return false
 	}
+	require.False(t, isRepeated("h2", 5), "a peer's client")
+	require.True(t, isRepeated("h3", 4), "the sender has an outdated copy")
+	require.True(t, isRepeated("self", 6), "the sender may die before it has told all hosts")
+	require.False(t, isRepeated("self", 6), "hosts must not echo each other")
+}
+
+func TestNewFlowsWaitForTheTemplatesAfterABoot(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, vip}
+	v.HoldNewFlows([]netip.Addr{vip.Addr()})
+	v.setCandidates(nil, func(c *choice.Constraints) { c.AwaitsTemplates = true })
+	require.Equal(t, dropped, v.dial())
+	v.setCandidates(nil)
+	require.Equal(t, "h2", v.dial(), "TCP waits for no further peer")
+	require.Equal(t, dropped, (&persistentClient{v.fixture, client, dns}).dial())
 }
 
 func TestExcludedHostServesNobody(t *testing.T) {
@@ -409,7 +653,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 		}
 		b.Process(pkts, b.now)
 	}))
-	require.Len(t, slices.Collect(b.Templates(b.now)), 64)
+	require.True(t, b.HasTemplates())
 }
 
 func TestPersistentServiceHasNoLocalQuota(t *testing.T) {
@@ -429,7 +673,7 @@ func TestPersistentServiceHasNoLocalQuota(t *testing.T) {
 // Exactly one host is healthy at any time, so no client may be refused.
 func TestFailoverRefusesNobody(t *testing.T) {
 	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
-		service := map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()]
+		service := v.service()
 		// The policy always stays. It calls one function during the update, and the other during each decision.
 		failOver := func(to string, whileUpdating, whileDeciding func()) {
 			hosts := []lb.Host{{ID: "self", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}

@@ -1,10 +1,12 @@
 package dpr
 
 import (
+	"math"
 	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/util/rendezvous"
 	"github.com/carom-dpr/carom/internal/util/splitmix"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -78,29 +80,28 @@ func (pl placer) chooseHost(j *job) (peer PeerID, isRefused bool) {
 const maxPicks = 3
 
 // chooseAlternative chooses among the eligible hosts that can serve a flow, after the policy's choice could not. The
-// policy is asked first. If it insists, the best of them by price and load is taken. Ejected peers come last.
+// policy is asked first. If it insists, the best of them by price and load is taken. For a persistent client the hash
+// decides instead. Ejected peers come last.
 func (pl placer) chooseAlternative(j *job, tried excludedHosts) (peer PeerID, found bool) {
 	c := pl.balancer
-	isCandidate := func(index int) bool {
-		host := &c.snap.Hosts[index]
-		if !host.Eligible() || slices.Contains(tried, c.peers[index]) {
-			return false
+	if pl.hashesClients() {
+		if peer, found := pl.chooseByHash(j, tried); found {
+			return peer, true
 		}
-		return host.IsLocal() || pl.isWelcome(j, c.peers[index])
 	}
 
 	flow := pl.policyFlow(j)
 	for range maxPicks {
 		flow.Conn = flow.Conn*splitmix.Gamma + 1 // most policies derive their random numbers from it
 		id, isRefused := c.pick(flow, pl.now)
-		if index := c.indexOf(id); !isRefused && index >= 0 && isCandidate(index) {
+		if index := c.indexOf(id); !isRefused && index >= 0 && pl.isCandidate(j, index, tried) {
 			return id, true
 		}
 	}
 
 	var best *lb.Host
 	for i := range c.snap.Hosts {
-		if !isCandidate(i) {
+		if !pl.isCandidate(j, i, tried) {
 			continue
 		}
 		if host := &c.snap.Hosts[i]; best == nil || isBetter(host, best) {
@@ -114,6 +115,41 @@ func (pl placer) chooseAlternative(j *job, tried excludedHosts) (peer PeerID, fo
 
 	peer = pl.chooseLastResort(j, tried)
 	return peer, peer != NoPeer
+}
+
+// hashesClients reports whether this host chooses like all others for the clients that no template places.
+func (pl placer) hashesClients() bool {
+	return pl.balancer.isPersistent() && !pl.balancer.IgnoresTemplates
+}
+
+// chooseByHash returns the host that ranks first for a flow's client, among those that may get it as a new one. The
+// ranking is that of the default policy.
+func (pl placer) chooseByHash(j *job, excluded excludedHosts) (peer PeerID, found bool) {
+	client := pl.policyFlow(j).Client
+	shortest := math.Inf(1)
+	for i := range pl.balancer.snap.Hosts {
+		if !pl.isCandidate(j, i, excluded) {
+			continue
+		}
+		host := &pl.balancer.snap.Hosts[i]
+		score := rendezvous.Score(client, rendezvous.Seed(host.ID))
+		if delay := rendezvous.Delay(score, host.Weight); delay < shortest {
+			shortest = delay
+			peer = pl.balancer.peers[i]
+			found = true
+		}
+	}
+	return peer, found
+}
+
+// isCandidate reports whether the host at an index of the snapshot may get a flow as a new one.
+func (pl placer) isCandidate(j *job, index int, excluded excludedHosts) bool {
+	host := &pl.balancer.snap.Hosts[index]
+	peer := pl.balancer.peers[index]
+	if !host.Eligible() || slices.Contains(excluded, peer) {
+		return false
+	}
+	return host.IsLocal() || pl.isWelcome(j, peer)
 }
 
 // isBetter reports whether a host should get a flow rather than another. The farther of the two gets only the spillover.

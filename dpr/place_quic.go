@@ -90,15 +90,7 @@ func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkno
 	if !ok {
 		return false
 	}
-	if slot, hash := pl.lockTemplate(j, host); slot.entry != nil {
-		// A short header follows the handshake.
-		confirmsMove := pl.balancer.twin != nil && hash == slot.proposedHost() && hash != slot.host()
-		if confirmsMove && !pl.isHeldByTCP(slot.host()) {
-			slot.move(hash, pl.millis)
-		}
-		slot.setIDLen(idLen)
-		slot.Unlock()
-	}
+	pl.noteQUICHandshake(j, host, idLen)
 	ids := pl.engine.quicIDs.Load()
 	shard, entry := ids.Find(&key)
 	defer shard.Unlock()
@@ -117,6 +109,24 @@ func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkno
 	return false
 }
 
+// noteQUICHandshake updates the template of a client that has sent a short header, which follows the handshake. If the
+// service has a twin, only this moves the client to its substitute.
+func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
+	slot := pl.lockTemplate(j)
+	defer slot.Unlock()
+	if slot.entry == nil {
+		return
+	}
+	slot.setIDLen(idLen)
+	if pl.balancer.twin == nil || pl.isDirect(j) {
+		return
+	}
+	hasLeftItsHost := !pl.isHeldByTCP(slot.host()) && !pl.isAwaited(pl.balancer.findHash(slot.host()))
+	if host := pl.findCandidate(peer); hasLeftItsHost && host.KeepsClients() {
+		slot.bind(host.Hash)
+	}
+}
+
 // followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the
 // job's idLen.
 func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
@@ -127,7 +137,7 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	}
 
 	// The client's address leads to a host even if the ID is new.
-	slot := pl.engine.templates.lock(pl.view.templateKey(j.key))
+	slot := pl.lockTemplate(j)
 	defer slot.Unlock()
 	if slot.entry != nil {
 		host, found = pl.findBoundHost(j, slot.template)
@@ -146,8 +156,10 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	}
 
 	// The client may change its ID next, so its new address is bound, too.
-	if c := pl.findCandidate(host); found && slot.entry == nil && c != nil {
-		slot.bind(c.Hash, pl.millis, pl.balancer.TemplatesUnsynced)
+	c := pl.findCandidate(host)
+	isNewAddr := found && slot.entry == nil && c != nil
+	if isNewAddr && slot.admitsUDPClient(j.service) && slot.add() {
+		slot.bind(c.Hash)
 	}
 	return host, found
 }
@@ -159,7 +171,8 @@ func (pl placer) findBoundHost(j *job, t template) (host PeerID, canGoOn bool) {
 		return NoPeer, false
 	}
 	host = pl.view.ids[c.ID]
-	if c.ID != "" && host == NoPeer {
+	isOutOfBounds := host == NoPeer || pl.balancer.IgnoresTemplates
+	if c.ID != "" && isOutOfBounds {
 		return NoPeer, false
 	}
 	return host, pl.canContinue(j, host)

@@ -13,9 +13,14 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
-func longHeader(id string) string    { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id }
-func shortHeader(id string) string   { return "\x40" + id + ", and an encrypted payload" }
-func withQUIC(c *choice.Constraints) { c.QUIC = true }
+func longHeader(id string) string  { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id }
+func shortHeader(id string) string { return "\x40" + id + ", and an encrypted payload" }
+
+// withQUIC gives the service QUIC, and no persistence of its own.
+func withQUIC(c *choice.Constraints) {
+	c.QUIC = true
+	c.Persistence = 0
+}
 
 // sendQUIC sends packets from the port of a numbered client, and returns who gets the last one.
 func (b *fixture) sendQUIC(client byte, port uint16, packets ...string) (host string) {
@@ -118,4 +123,41 @@ func FuzzQUIC(f *testing.F) {
 			require.Equal(t, "h2", b.sendQUIC(1, 1+port, shortHeader("alike-1")))
 		}
 	})
+}
+
+// Between sites, a template that all hosts had would send a client on a detour whenever it dials another address.
+func TestQUICWithoutPersistenceBindsOnlyAtItsEntryHost(t *testing.T) {
+	b := newQUICFixture(t)
+	b.ProveClient("dns", netip.MustParseAddr("192.0.2.9"), b.now)
+	require.Len(t, b.listTemplates(), 2)
+	b.advance(2 * time.Minute)
+	require.Empty(t, b.listTemplates())
+}
+
+func TestQUICSharesTheTemplatesOfItsTwin(t *testing.T) {
+	b := newFixture(t, small)
+	setStates := func(states map[string]string) {
+		b.setStates(states, func(c *choice.Constraints) { c.QUIC = true; c.TemplatesOf = "web" })
+		b.setCandidatesOf("web", states)
+	}
+	setStates(nil)
+	byTCP := &persistentClient{b, netip.MustParseAddrPort("192.0.2.1:1000"), vip}
+	byTCP.bindTo("h3")
+	require.Equal(t, "h3", b.sendQUIC(1, 1, longHeader("first")))
+
+	b.choose("self")
+	b.setCandidatesOf("dns", nil, func(c *choice.Constraints) {
+		c.QUIC = true
+		c.TemplatesOf = "web"
+		c.IgnoresTemplates = true
+	})
+	require.Equal(t, "self", b.sendQUIC(1, 4, longHeader("dry run"), shortHeader("dry run")))
+	require.Equal(t, "h3", byTCP.dial(), "a dry run of QUIC moves no client of TCP")
+
+	setStates(map[string]string{"self": "unhealthy", "h3": "unhealthy"})
+	require.Equal(t, "h2", b.sendQUIC(1, 2, longHeader("forged")))
+	require.Equal(t, hostHashes["h3"], b.listTemplates()[0].Host, "a first packet moves nobody")
+	require.Equal(t, "h2", b.sendQUIC(1, 3, longHeader("second"), shortHeader("second")))
+	setStates(nil)
+	require.Equal(t, "h2", byTCP.dial())
 }

@@ -29,7 +29,7 @@ func (s *serviceState) grantLocalQuota() {
 func needsAllSYNs(v *choice.Constraints) bool {
 	hasDirectClients := v.PeersAreDirect || len(v.Direct) > 0
 	refusesDirectClients := hasDirectClients && len(v.TakenOver) > 0
-	return needsTrials(v) || v.Persistence > 0 || v.LocalExcluded || refusesDirectClients
+	return needsTrials(v) || v.BindingTime() > 0 || v.LocalExcluded || refusesDirectClients
 }
 
 // setLocalQuota lets the Offload leave the next n connections to this host.

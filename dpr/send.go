@@ -292,14 +292,17 @@ type limiter struct {
 // limiterBurst is how many events may come at once.
 const limiterBurst = 64
 
-func (l *limiter) allow(now time.Duration) bool {
+func (l *limiter) allow(now time.Duration) bool { return l.allowAt(now, l.interval, limiterBurst) }
+
+// allowAt is allow for a limiter whose rate only the caller knows.
+func (l *limiter) allowAt(now, interval time.Duration, burst int64) bool {
 	for {
 		next := l.next.Load()
 		at := max(next, int64(now))
-		if at-int64(now) > int64(limiterBurst*l.interval) {
+		if at-int64(now) > burst*int64(interval) {
 			return false
 		}
-		if l.next.CompareAndSwap(next, at+int64(l.interval)) {
+		if l.next.CompareAndSwap(next, at+int64(interval)) {
 			return true
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -110,11 +111,11 @@ func (c *balancer) takeError(service string) error {
 
 // createTables makes the tables that some constraints need. The caller holds the engine's lock.
 func (e *Engine) createTables(service string, c *choice.Constraints) (err error) {
-	if c.Persistence > 0 || c.QUIC {
-		err = createOnce(&e.templates.table, e.cfg.MaxFlows)
+	if c.BindingTime() > 0 {
+		err = e.templates.createOnce(e.cfg.MaxFlows)
 	}
 	if c.QUIC && err == nil {
-		err = createOnce(&e.quicIDs, e.cfg.MaxFlows)
+		err = createOnce(&e.quicIDs, e.cfg.MaxFlows, flowtable.Config{})
 	}
 	if err != nil {
 		return fmt.Errorf("dpr: service %q: %w", service, err)
@@ -153,8 +154,9 @@ func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src := key.Client.Addr().As16()
 	dst := key.Frontend.Addr().As16()
 	port := key.Frontend.Port()
-	f := e.hashFlow(proto, &src, &dst, key.Client.Port(), port)
-	s, _ := e.view.Load().lookup(proto, &dst, port)
+	v := e.view.Load()
+	f := e.hashFlow(v, proto, &src, &dst, key.Client.Port(), port)
+	s, _ := v.lookup(proto, &dst, port)
 	f.Object = s.objectID(&dst, port)
 	return f
 }

@@ -43,9 +43,12 @@ func (c *callState) countTry(j *job, s *handshake) {
 func (c *callState) countSupervised(j *job, s *handshake) {
 	path := c.tallyOf(j, s.host())
 	triedUsualWay := s.retransmits != 0 && s.host() == s.tries[0].host
-	if triedUsualWay {
+	switch {
+	case s.hasWaited && s.isAtSession():
+		path.settled.Add(1)
+	case triedUsualWay:
 		c.countHelped(j, s.currentTry(), &path.relayed)
-	} else {
+	default:
 		c.countHelped(j, s.currentTry(), &path.relayedAtOnce)
 	}
 

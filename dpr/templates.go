@@ -1,7 +1,9 @@
 package dpr
 
 import (
+	"cmp"
 	"iter"
+	"math"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -9,31 +11,55 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
-	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/util/rendezvous"
 )
 
-// A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
-// peers have sent.
+// A templateTable has the persistence templates of all services. A template binds a client to a host, whichever address
+// the client dials. The table has those of the whole cluster, since package persist copies them between the hosts.
 //
-// Each entry is a template, whose key has no ports.
+// The key of a template has only a client and a service.
 type templateTable struct {
-	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
-	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
+	table atomic.Pointer[flowtable.Table] // nil until a service binds clients
+	// round is the table's clock. It advances when the news are read, so an entry's time says who has yet to hear of it.
+	round atomic.Uint32
 }
+
+// The classes of templates.
+const (
+	// classUnproven has the templates that only a SYN has made, which may be forged. They keep a new client's connections
+	// together until its host has seen a handshake. No peer hears of them, and they give way when the table is full.
+	classUnproven flowtable.Class = iota
+	// classHeard has the templates that this host has only been told of.
+	classHeard
+	// classNews has the templates that this host has made, moved or renewed, in that order.
+	classNews
+)
+
+// unprovenTime is how long an unproven template lasts after its last SYN, unless the persistence is shorter.
+const unprovenTime = 10 * time.Second
 
 // recordsPerFlow is how many templates, and how many QUIC IDs, have room for each of Config.MaxFlows. Both outlast their
 // flows, and unused room costs next to nothing.
 const recordsPerFlow = 2
 
 // createOnce makes the table of templates or of QUIC IDs, unless it exists. The caller holds the engine's lock.
-func createOnce(t *atomic.Pointer[flowtable.Table], maxFlows int) error {
+func createOnce(t *atomic.Pointer[flowtable.Table], maxFlows int, cfg flowtable.Config) error {
 	if t.Load() != nil {
 		return nil
 	}
-	size := min(maxFlows, flowtable.MaxFlows/recordsPerFlow) * recordsPerFlow
-	table, err := flowtable.New(flowtable.Config{MaxFlows: size, Sparse: true})
+	cfg.MaxFlows = min(maxFlows, flowtable.MaxFlows/recordsPerFlow) * recordsPerFlow
+	cfg.Sparse = true
+	table, err := flowtable.New(cfg)
 	t.Store(table)
 	return err
+}
+
+func (t *templateTable) createOnce(maxFlows int) error {
+	cfg := flowtable.Config{Evict: []flowtable.Class{classUnproven}}
+	// No template expires by the table's clock. With the least timeout, the table records each renewal, however soon it
+	// follows the last one.
+	cfg.Timeouts[classNews] = time.Millisecond
+	return createOnce(&t.table, maxFlows, cfg)
 }
 
 func (t *templateTable) all() iter.Seq[flowtable.Entry] {
@@ -43,242 +69,214 @@ func (t *templateTable) all() iter.Seq[flowtable.Entry] {
 	return func(func(flowtable.Entry) bool) {}
 }
 
-// A templateSlot is the place of one client's template, which is locked.
-type templateSlot struct {
-	*flowtable.Shard
-	template // its entry is nil if there is none
-	key      flowtable.Key
-	hash     uint64
+// maxNewUDPClients is how many new clients a UDP service binds in a second. Each takes room on all hosts, and may be
+// forged.
+const maxNewUDPClients = 1000
+
+// An admission is what a service remembers of the clients that it could not bind.
+type admission struct {
+	udpClients limiter
+	fullAt     atomic.Int64 // when a client last got no template, since the engine's epoch; 0 for never
+}
+
+func (s *serviceState) markFull(now time.Duration) { s.admission.fullAt.Store(max(int64(now), 1)) }
+
+// wasFull reports whether a client that got no template may still count on persistence.
+func (s *serviceState) wasFull(persistence, now time.Duration) bool {
+	at := time.Duration(s.admission.fullAt.Load())
+	return at != 0 && now-at < 2*persistence // its connections may have lasted a while
 }
 
 // nat64Prefixes are the well-known prefixes into which translators put IPv4 clients (RFC 6052, RFC 8215).
 var nat64Prefixes = [...]netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/48")}
 
-// templateKey returns the key of the template of a flow's client. An IPv6 client is known by its /64, in which it keeps
-// taking new temporary addresses (RFC 8981). But the frontend's own /64 and those of translators have many clients.
-func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
-	key := *flow
-	key.ClientPort = 0
-	key.Port = 0
-	if twin := v.states[key.Service].currentBalancer().twin; twin != nil {
-		key.Service = twin.index
+// identifyClient returns the part of an address by which a client is known. For IPv6 that is its /64, in which it keeps
+// taking new temporary addresses (RFC 8981). But the /64s of the cluster's hosts and of translators have many clients.
+func (v *view) identifyClient(addr [2]uint64) [2]uint64 {
+	upper := addr[0]
+	if upper == 0 { // IPv4
+		return addr
 	}
+	isNeighbour := slices.Contains(v.upper, upper)
+	isTranslated := slices.ContainsFunc(nat64Prefixes[:], func(p netip.Prefix) bool { return p.Contains(addrOf(addr)) })
+	if isNeighbour || isTranslated {
+		return addr
+	}
+	return [2]uint64{upper, 0}
+}
 
-	client := addrOf(key.Client)
-	isNeighbour := subnet.Of(client) == subnet.Of(v.addrs[key.Addr])
-	isTranslated := slices.ContainsFunc(nat64Prefixes[:], func(p netip.Prefix) bool { return p.Contains(client) })
-	if client.Is6() && !isNeighbour && !isTranslated {
-		key.Client[1] = 0
+// templateKey returns the key of the template of a flow's client.
+func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
+	key := flowtable.Key{Client: v.identifyClient(flow.Client), Service: flow.Service}
+	if twin := v.states[flow.Service].currentBalancer().twin; twin != nil {
+		key.Service = twin.index
 	}
 	return key
 }
 
-// lock returns the slot for a result of templateKey. Its service must be persistent, or have been.
-func (t *templateTable) lock(key flowtable.Key) templateSlot {
-	s := templateSlot{key: key}
-	table := t.table.Load()
+// A templateSlot is the place of one client's template, which is locked.
+type templateSlot struct {
+	*flowtable.Shard
+	template // its entry is nil if there is none
+
+	engine   *Engine
+	key      flowtable.Key
+	hash     uint64
+	balancer *balancer     // that of the key's service
+	now      time.Duration // on the engine's clock
+}
+
+// lockTemplate returns the slot for a result of templateKey, whose service must bind clients, or have done so. A template
+// whose time is over is removed first.
+func (e *Engine) lockTemplate(v *view, key flowtable.Key, now time.Duration) templateSlot {
+	table := e.templates.table.Load()
+	s := templateSlot{engine: e, key: key, balancer: v.states[key.Service].currentBalancer(), now: now}
 	s.hash = table.Hash(&s.key)
 	s.Shard, s.entry = table.FindHinted(&s.key, s.hash, flowtable.NoHint)
+	if s.entry != nil && s.isOver(s.balancer, now) {
+		s.remove()
+	}
 	return s
 }
 
-// bind makes or replaces the template, and reports whether there was room.
-func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
-	if s.entry == nil {
-		s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{})
-		if s.entry == nil {
-			return false
-		}
+// lockTemplate returns the slot of a flow's client.
+func (pl placer) lockTemplate(j *job) templateSlot {
+	return pl.engine.lockTemplate(pl.view, pl.view.templateKey(j.key), pl.now)
+}
+
+// isOver reports whether a template has been idle for its time. b is the balancer of its service.
+func (t template) isOver(b *balancer, now time.Duration) bool {
+	if !b.bindsClients() {
+		return true
 	}
-	s.move(host, used)
-	s.propose(host)
-	s.entry.ClearFlags(flagProvisional)
-	if isProvisional {
-		s.entry.SetFlags(flagProvisional)
+	lifetime := b.BindingTime()
+	if !t.isProven() {
+		lifetime = min(lifetime, unprovenTime)
+	}
+	return t.idleTime(now) >= lifetime
+}
+
+// add makes an unproven template, which has no host yet, unless the slot has one. It reports whether there was room.
+func (s *templateSlot) add() bool {
+	if s.entry != nil {
+		return true
+	}
+	s.entry = s.Insert(&s.key, s.hash, s.engine.templates.round.Load(), &flowtable.Start{Class: classUnproven})
+	if s.entry == nil {
+		return false
+	}
+	s.setLastUse(s.now)
+	return true
+}
+
+// admitsUDPClient reports whether a new client of a UDP service may get a template now, and counts it if so. Such clients
+// may be forged, so they must leave half of the table to those that a handshake proves.
+func (s *templateSlot) admitsUDPClient(of *service) bool {
+	if !s.balancer.isPersistent() { // no peer hears of it
+		return true
+	}
+	table := s.engine.templates.table.Load()
+	hasRoom := table.Len() < table.Cap()/2
+	return hasRoom && of.admission.udpClients.allowAt(s.now, time.Second/maxNewUDPClients, maxNewUDPClients)
+}
+
+func (s *templateSlot) remove() {
+	s.Delete(s.entry)
+	s.entry = nil
+}
+
+func (s *templateSlot) setClass(class flowtable.Class) {
+	s.Move(s.entry, class, s.engine.templates.round.Load())
+}
+
+// bind binds the client to a host for the whole cluster. The slot must have a template.
+func (s *templateSlot) bind(host uint32) {
+	if s.isProven() && s.host() == host {
+		s.renew(s.now)
+		return
+	}
+	s.setHost(host, s.nextVersion())
+	s.setLastUse(s.now + choice.RenewalLead(s.balancer.BindingTime()))
+	s.setClass(classNews)
+}
+
+// nextVersion returns the version for a template that this host makes or moves now; see choice.Template.
+func (s *templateSlot) nextVersion() uint32 {
+	if !s.isProven() && s.balancer.LacksTemplates {
+		return 0
+	}
+	seconds := s.engine.epoch.Add(s.now).Unix()
+	return uint32(min(max(seconds, int64(s.version())+1), math.MaxUint32))
+}
+
+// renew records that the client of a proven template had a flow at some time. The template is dated ahead, so that the
+// peers need to hear of only a few of its uses.
+func (s *templateSlot) renew(used time.Duration) {
+	bindingTime := s.balancer.BindingTime()
+	isCovered := s.idleTime(used+choice.ListingInterval(bindingTime)+choice.TemplatePeriod) <= 0
+	if !isCovered {
+		s.setLastUse(used + choice.RenewalLead(bindingTime))
+		s.setClass(classNews)
+	}
+}
+
+// merge takes in another host's copy of the template. The result does not depend on the order in which copies come.
+func (s *templateSlot) merge(other *choice.Template) (hasRoom bool) {
+	if !s.add() {
+		return false
+	}
+	if !s.isProven() || other.Idle < s.idleTime(s.now) {
+		s.setLastUse(s.now - other.Idle)
+	}
+	order := 1
+	if s.isProven() {
+		order = cmp.Or(cmp.Compare(other.Version, s.version()), cmp.Compare(s.rank(other.Host), s.rank(s.host())))
+	} else {
+		s.setClass(classHeard)
+	}
+
+	switch {
+	case order < 0: // The sender has to learn of the better template.
+		s.setClass(classNews)
+	case order > 0:
+		s.setHost(other.Host, other.Version)
+		// A sender may die when it has told only some peers. So the client's own host tells all of them again.
+		if self := s.balancer.findID(""); self != nil && self.Hash == other.Host {
+			s.setClass(classNews)
+		}
 	}
 	return true
 }
 
-// renew records a use of the template. One that is used after the sync is no longer provisional: the client has its
-// session by then, and an outdated copy must not take that away.
-func (s *templateSlot) renew(used uint32, b *balancer) {
-	s.touch(used)
-	if !b.TemplatesUnsynced {
-		s.entry.ClearFlags(flagProvisional)
-	}
+// rank decides between two hosts that have got a client at the same time. It differs for each client, so that no host
+// wins them all.
+func (s *templateSlot) rank(host uint32) uint64 {
+	return rendezvous.Score(rendezvous.Score(s.key.Client[0], s.key.Client[1]), uint64(host))
 }
 
-// wasFull reports whether a client that had no room may still count on persistence.
-func (t *templateTable) wasFull(persistence, now time.Duration) bool {
-	at := time.Duration(t.fullAt.Load())
-	return at != 0 && now-at < 2*persistence // the end of its last flow is noticed late
-}
-
-func (t *templateTable) markFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
-
-// lockTemplate returns the template of a flow's client, and the hash of a host. If either is missing, the slot has no
-// entry. Otherwise the caller must unlock it.
-func (pl placer) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint32) {
-	host := pl.findCandidate(peer)
-	if host == nil || !pl.balancer.isPersistent() {
-		return slot, 0
-	}
-	slot = pl.engine.templates.lock(pl.view.templateKey(j.key))
-	if slot.entry == nil {
-		slot.Unlock()
-	}
-	return slot, host.Hash
-}
-
-// proposeHost proposes a host for a flow's client, and reports whether the client is bound to another.
-func (pl placer) proposeHost(j *job, peer PeerID) (isAnother bool) {
-	slot, hash := pl.lockTemplate(j, peer)
-	if slot.entry == nil {
-		return false
-	}
-	defer slot.Unlock()
-	slot.propose(hash)
-	return slot.host() != hash
-}
-
-// moveClient binds a flow's client to a host.
-func (pl placer) moveClient(j *job, peer PeerID) {
-	if slot, hash := pl.lockTemplate(j, peer); slot.entry != nil {
-		slot.move(hash, pl.millis)
-		slot.Unlock()
-	}
-}
-
-// findPersistentFlow returns the template's key and the balancer of a flow, if it was dialled here and its service is
-// persistent.
-func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r *balancer, found bool) {
-	key, s := v.keyOf(proto, tuple)
-	if s == nil || v.foreign[key.Addr] {
-		return key, r, false
-	}
-	r = s.activeBalancer()
-	return v.templateKey(&key), r, r.isPersistent()
-}
-
-// FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
-	if !found {
-		return host, false
-	}
-	slot := e.templates.lock(key)
-	defer slot.Unlock()
-	if slot.entry != nil {
-		if h := r.findHash(slot.host()); h != nil {
-			return *h, true
-		}
-	}
-	return host, false
-}
-
-// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without
-// a template is bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
-func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
-	if !found {
+// proveClient handles the news that the client of a flow has completed a handshake with this host's server. It renews
+// the client's template, or else binds the client to this host. It moves nobody, since the kernel may have taken the
+// connection without a router.
+func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
+	b := v.balancerOf(flow.Service)
+	if !b.isPersistent() || v.meansOwner(b, flow.Client) {
 		return
 	}
-	slot := e.templates.lock(key)
+	slot := e.lockTemplate(v, v.templateKey(flow), now)
 	defer slot.Unlock()
-	used := e.millis(now)
-	if r.TemplatesUnsynced {
-		// The client may have moved since this flow began, and peers may have copies from before and after that. The
-		// later one must win, so the template is only kept from expiring.
-		used = e.millis(now.Add(-r.Persistence / 2))
-	}
-	if slot.entry != nil {
-		if int32(used-slot.lastUse()) > 0 {
-			slot.renew(used, r)
-		}
-	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, used, r.TemplatesUnsynced) {
-		e.templates.markFull(e.clock(now))
-	}
-}
-
-// MergeTemplate adds a template that another host has sent, if its service is persistent here, its
-// frontend is known, it is not long overdue and there is room. Of two for one client, a provisional one gives way, and
-// otherwise the one that was used earlier.
-func (e control) MergeTemplate(t *choice.Template, now time.Time) {
-	v := e.view.Load()
-	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
-	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].currentBalancer().Persistence {
-		return
-	}
-	s := v.services[i]
-	for s.Removed && s.next != nil {
-		s = s.next
-	}
-	tuple := FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)}
-	key, dialled := v.keyOf(s.Proto, tuple)
-	if dialled == nil || dialled.index != s.index || !s.activeBalancer().isPersistent() {
-		return
-	}
-	slot := e.templates.lock(v.templateKey(&key))
-	used := e.millis(now.Add(-t.Idle))
-	defer slot.Unlock()
-	if slot.entry == nil {
-		slot.bind(t.Host, used, t.Provisional)
-		return
-	}
-	isProvisional := slot.isProvisional()
-	isNewer := int32(used-slot.lastUse()) > 0
-	if !isNewer {
-		used = slot.lastUse()
-	}
+	self := b.findID("")
 	switch {
-	case slot.host() == t.Host:
-		proposed := slot.proposedHost() // the client may be using that host
-		slot.bind(t.Host, used, isProvisional && t.Provisional)
-		slot.propose(proposed)
-	case isProvisional && !t.Provisional, isProvisional == t.Provisional && isNewer:
-		slot.bind(t.Host, used, t.Provisional)
+	case slot.isProven():
+		slot.renew(now)
+	case !self.KeepsClients():
+	case slot.add():
+		slot.bind(self.Hash)
+	default:
+		v.states[flow.Service].markFull(now)
 	}
 }
 
-// Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
-func (e control) Templates(now time.Time) iter.Seq[choice.Template] {
-	return func(yield func(choice.Template) bool) {
-		for entry := range e.templates.all() {
-			v := e.view.Load() // the entry's address may be new
-			s := v.services[entry.Key.Service]
-			if s == nil {
-				continue
-			}
-			t := template{&entry}
-			described := choice.Template{
-				Service:     s.Name,
-				Client:      addrOf(entry.Key.Client),
-				Frontend:    v.frontendOf(&entry.Key).Addr(),
-				Host:        t.host(),
-				Idle:        t.idleTime(e.millis(now)),
-				Provisional: t.isProvisional(),
-			}
-			if !yield(described) {
-				return
-			}
-		}
-	}
-}
-
-// ExpireTemplates removes the templates that had been idle for their service's persistence at a time.
-// All flows that were open then must have been passed to RenewTemplate.
-func (e control) ExpireTemplates(at time.Time) {
-	isOver := func(entry *flowtable.Entry) bool {
-		r := e.view.Load().states[entry.Key.Service].currentBalancer()
-		return !r.isPersistent() || template{entry}.idleTime(e.millis(at)) >= r.Persistence
-	}
-	for entry := range e.templates.all() {
-		if isOver(&entry) {
-			slot := e.templates.lock(entry.Key)
-			if slot.entry != nil && isOver(slot.entry) {
-				slot.Delete(slot.entry)
-			}
-			slot.Unlock()
-		}
-	}
+// describe returns a proven template as the peers get it.
+func (t template) describe(now time.Duration) choice.Template {
+	return choice.Template{Client: addrOf(t.entry.Key.Client), Host: t.host(), Version: t.version(), Idle: t.idleTime(now)}
 }

@@ -235,7 +235,8 @@ func (s *Snapshot) Self() int {
 type Flow struct {
 	// Conn hashes the whole connection: both addresses, both ports, protocol.
 	Conn uint64
-	// Client hashes the client's address alone.
+	// Client hashes the client's address alone. Of an IPv6 address it hashes only the /64, in which a client keeps taking
+	// new addresses, unless that /64 belongs to a host of the cluster or to NAT64.
 	Client uint64
 	// Object identifies the requested object if a service has several, such as films. It is the frontend's
 	// port. If the service has only one port and the frontend is IPv6, it is the lower 64 bits of its

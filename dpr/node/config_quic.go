@@ -26,6 +26,20 @@ func (s *Service) findTCPTwin(services []Service) string {
 	return ""
 }
 
+// followTCPTwin gives a QUIC service the persistence of its twin, if it has one. Unless it names a policy, it also places
+// new clients as the twin does.
+func (s *Service) followTCPTwin(services []Service) {
+	name := s.findTCPTwin(services)
+	if name == "" {
+		return
+	}
+	twin := &services[slices.IndexFunc(services, func(other Service) bool { return other.Name == name })]
+	s.Persistence = twin.Persistence
+	if s.Policy == nil {
+		s.Policy = twin.Policy
+	}
+}
+
 // listUnlistedQUIC returns a warning for each port of a persistent TCP service on which a UDP socket listens that no service
 // lists. Of a range, only the first port is looked at.
 func (c *Config) listUnlistedQUIC(host network.Stack) (warnings []string) {

@@ -162,6 +162,7 @@ func (s *Service) forChecks() checks.ServiceConfig {
 		Strict:       s.RefuseIfNoneHealthy,
 		Backup:       s.Backup,
 		Persistence:  s.Persistence,
+		QUIC:         s.QUIC,
 		Direct:       s.Direct,
 		BalancePeers: s.BalancePeers,
 	}
@@ -176,4 +177,14 @@ func (s *Service) forChecks() checks.ServiceConfig {
 func (c *Config) hashSeed() [16]byte {
 	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + c.Cluster))
 	return [16]byte(sum[:16])
+}
+
+// listPersistent returns the names of the persistent services.
+func (c *Config) listPersistent() (names []string) {
+	for i := range c.Services {
+		if c.Services[i].Persistence > 0 {
+			names = append(names, c.Services[i].Name)
+		}
+	}
+	return names
 }

@@ -79,8 +79,7 @@ func TestWhoPingsALatePeerAtOnce(t *testing.T) {
 		want    int
 	}{
 		"a plain service":                 {want: heirs},
-		"clients are bound to it":         {boundTo: "h1", want: all},
-		"clients are bound to another":    {boundTo: "h2", want: heirs},
+		"clients may be bound to it":      {boundTo: "h1", want: all},
 		"it is the last primary host":     {backup: []string{"h2", "h3", "h4", "h5"}, want: all},
 		"another primary host is serving": {backup: []string{"h3", "h4", "h5"}, want: heirs},
 	} {
@@ -111,12 +110,8 @@ func TestWhoPingsALatePeerAtOnce(t *testing.T) {
 
 // bindClient binds a client of this host to a serving host, if the service has persistence.
 func (h *fleetHost) bindClient(to string) {
-	h.router.Engine().Control().MergeTemplate(&choice.Template{
-		Service:  "web",
-		Client:   netip.MustParseAddr("203.0.113.1"),
-		Frontend: h.addr,
-		Host:     uint32(reports.HashHost(to)),
-	}, time.Now())
+	template := choice.Template{Client: netip.MustParseAddr("203.0.113.1"), Host: uint32(reports.HashHost(to))}
+	h.router.Engine().Control().MergeTemplates("web", slices.Values([]choice.Template{template}), time.Now())
 }
 
 // fillTable takes one cluster through all changes in turn, since forming is the dearest of them.

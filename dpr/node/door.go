@@ -44,7 +44,19 @@ func (c control) Drain(what status.Drain) {
 	if what.NoRedirects {
 		d |= StopRedirecting
 	}
+	if what.MovesBoundClients {
+		d |= MoveBoundClients
+	}
 	c.node.Drain(d)
+}
+
+// forStatus returns a drain in the terms of the status.
+func (d Drain) forStatus() status.Drain {
+	return status.Drain{
+		NoNewFlows:        d&StopServing != 0,
+		NoRedirects:       d&StopRedirecting != 0,
+		MovesBoundClients: d&MoveBoundClients != 0,
+	}
 }
 
 // StartOn (not promised) is [Start] on another machine than the one that runs this process.

@@ -63,7 +63,7 @@ var (
 	}, unclaimable...)
 	onlyNetwork = netip.MustParsePrefix("192.0.2.0/24")
 	rpcPaths    = []string{
-		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/end", "/templates/store", "/templates/list",
+		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/end", "/templates/news", "/templates/page",
 		"/program/x", "/unknown",
 	}
 )

@@ -119,7 +119,7 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 		return
 	}
 	r.locked(func() { r.wait.isFrozen = true })
-	r.drainMore(StopServing)
+	r.drainMore(StopServing | MoveBoundClients)
 	isUDPMoving := n.moveUDPFlows(r)
 	if n.sockets.hasListeners() {
 		// A listener that closes resets the connections in its queue, so at that time none may be in flight to this

@@ -45,6 +45,9 @@ type ServiceStatus struct {
 	// Waiting is the number of them that wait for the server's answer, or the result of Service.Load. It is
 	// sampled at least twice a second.
 	Waiting int
+	// BoundClients is the number of clients whose next connections come to this host, since Service.Persistence has bound
+	// them to it. A program that drains can wait until it is 0. A QUIC service that shares them has none of its own.
+	BoundClients int
 	// Healthy says that the server passes its check; see Service.Check.
 	Healthy bool
 	// RedirectedOut counts the connections that this host has redirected to its peers since its router started, and
@@ -98,6 +101,7 @@ func (n *Node) Status() Status {
 		s.Services[name] = ServiceStatus{
 			Conns:         service.Conns,
 			Waiting:       service.Waiting,
+			BoundClients:  service.BoundClients,
 			Healthy:       service.Healthy,
 			RedirectedOut: counts.RedirectedOut,
 			RedirectedIn:  counts.RedirectedIn,

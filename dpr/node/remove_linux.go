@@ -228,30 +228,35 @@ func (ns namespace) dialer(dial dialFunc) dialFunc {
 // still serve. An nftables rule drops the resets that leave this host from the TCP ports of cfg.Services, so clients
 // repeat their packets. That ends when a node here has learnt its connections from its peers, or after limit.
 //
-// Another rule drops the datagrams that other machines send to the UDP ports, so that this host takes no session from a
-// peer. That keeps new clients waiting, too. So it also ends when the node has joined without finding a peer, and after
-// 15 s at the latest.
+// Other rules drop the datagrams that other machines send to the UDP ports, and the SYNs for the ports of persistent
+// services, so that this host takes no session from a peer. That keeps new clients waiting, too. So it also ends when the
+// node has joined without finding a peer, and after 15 s at the latest. SYNs pass as soon as the node has the bindings.
 //
 // Call it before the network is up, and after the firewall is loaded, since "nft flush ruleset" removes the rules. It
-// reads only the services' protocols and ports, needs CAP_NET_ADMIN, and returns at once. Beside a running router it
+// reads only the services' protocols, ports, persistence and policies, needs CAP_NET_ADMIN, and returns at once. Beside a running router it
 // does nothing.
 func SuppressResets(cfg Config, limit time.Duration) error {
 	if isRouterRunning() {
 		return nil
 	}
-	var tcpPorts, udpPorts []uint16
+	var guarded steer.GuardedPorts
 	for _, s := range cfg.Services {
-		ports := &tcpPorts
-		if s.Proto == dpr.UDP || s.QUIC {
-			ports = &udpPorts
-		}
+		var ports []uint16
 		for _, r := range s.Ports() {
 			for p := int(r.First); p <= int(r.Last); p++ {
-				*ports = append(*ports, uint16(p))
+				ports = append(ports, uint16(p))
 			}
 		}
+		if s.Proto == dpr.UDP || s.QUIC {
+			guarded.UDP = append(guarded.UDP, ports...)
+			continue
+		}
+		guarded.TCP = append(guarded.TCP, ports...)
+		if s.Persistence > 0 && !s.isDryRun() {
+			guarded.Persistent = append(guarded.Persistent, ports...)
+		}
 	}
-	if err := steer.InstallGuard(tcpPorts, udpPorts, limit); err != nil {
+	if err := steer.InstallGuard(guarded, limit); err != nil {
 		return fmt.Errorf("node: cannot suppress resets: %w", err)
 	}
 	return nil

@@ -19,7 +19,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
-	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/notices"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -54,14 +53,11 @@ type router struct {
 	wiring          wiring
 	wait            restartWait
 	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
-	// guardedUntil is until when the guard of a boot may hold datagrams. UDP services listen meanwhile, since BPF
-	// would redirect a peer's session before the guard sees it. It is zero once the router has its peers' records.
-	guardedUntil time.Time
-	tableFull    bool // the NAT table is full
-	noTakeover   bool // this host must not or cannot take over, as its reports say
-	blocked      bool // no packets reach the router
-	bridged      bool // a frontend is on a bridge, so clients on its network may be this host's guests
-	ended        bool // Run is shutting down
+	tableFull       bool                 // the NAT table is full
+	noTakeover      bool                 // this host must not or cannot take over, as its reports say
+	blocked         bool                 // no packets reach the router
+	bridged         bool                 // a frontend is on a bridge, so clients on its network may be this host's guests
+	ended           bool                 // Run is shutting down
 
 	fillingTables fillingTables
 }
@@ -98,13 +94,16 @@ type view struct {
 	drain   Drain
 
 	// The rest is what the last rebuild of the pickers has found.
-	exclusions  []checks.Exclusion       // which hosts get no new connections, and why
-	udpDrains   []udpDrain               // the hosts that must give up the UDP flows which they have never answered
-	awaited     []string                 // the hosts for which new flows would wait
-	needRouter  []string                 // the services whose new flows the kernel must not simply serve
-	renewsWait  bool                     // these flows are to wait if this router ends now
-	persistence map[string]time.Duration // by persistent service, how long the engine keeps a client bound
-	withPeer    []string                 // the services whose new flows a peer may get
+	exclusions      []checks.Exclusion       // which hosts get no new connections, and why
+	udpDrains       []udpDrain               // the hosts that must give up the UDP flows which they have never answered
+	awaited         []string                 // the hosts for which new flows would wait
+	needRouter      []string                 // the services whose new flows the kernel must not simply serve
+	renewsWait      bool                     // these flows are to wait if this router ends now
+	bindingTimes    map[string]time.Duration // by service that binds clients, how long the engine keeps them bound
+	persistent      []string                 // those of these services whose templates all hosts have, apart from twins
+	keepsClients    []string                 // the persistent services whose clients stay on this host if they are bound to it
+	awaitsTemplates bool                     // a peer or the file is about to bring templates
+	withPeer        []string                 // the services whose new flows a peer may get
 }
 
 // locked calls f under mu. Even a panic in f releases the lock, for which the program's calls may be waiting.
@@ -121,11 +120,12 @@ func (r *router) publish(edit func(*view)) {
 	r.view.Store(&next)
 	r.prober.Observe(next.cluster.Peers, next.inUse)
 	r.templates.Observe(persist.State{
-		Own:         next.own,
-		Cluster:     next.cluster,
-		Joining:     next.joining,
-		Persistence: next.persistence,
-		RoundTrip:   r.longestRoundTrip(),
+		Own:          next.own,
+		Cluster:      next.cluster,
+		Joining:      next.joining,
+		BindingTimes: next.bindingTimes,
+		Shared:       next.persistent,
+		RoundTrip:    r.longestRoundTrip(),
 	})
 }
 
@@ -227,7 +227,14 @@ func (r *router) initParts(first *setup) (err error) {
 	r.flows = flowsync.New(r.engine, r.parts.Datapath, r.parts.Replies, r.channel.Call, log)
 	confirmTimeout := max(joinPeriods*r.cfg.Period, probe.MaxRoundTrip*4/3) // a distant host must be able to accept the call
 	r.caller = &peerCaller{table: r.table, call: r.channel.Call, timeout: confirmTimeout, log: log}
-	r.templates = persist.New(r.engine, r.flows.Connections, r.channel.Call, r.cfg.PersistenceFile, log)
+	r.templates = persist.New(persist.Config{
+		Engine:            r.engine,
+		Connections:       r.flows.Connections,
+		TakeProvenClients: r.parts.Datapath.TakeProvenClients,
+		Call:              r.channel.Call,
+		File:              r.cfg.PersistenceFile,
+		Log:               log,
+	})
 	if err := r.parts.Tunnel.SetKeys(r.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
@@ -255,9 +262,7 @@ func (r *router) applyFirstState(first *setup) error {
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{inherited})
 	r.inheritWait(first)
-	if r.parts.hasGuard {
-		r.guardedUntil = time.Now().Add(choice.MaxDatagramHold)
-	}
+	r.wiring.guardedUntil = r.parts.guardedUntil
 
 	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
 	r.wiring.applied.Services = first.endpoints()
@@ -271,7 +276,7 @@ func (r *router) applyFirstState(first *setup) error {
 	if err := r.publishSelf(first); err != nil {
 		return err
 	}
-	if len(r.wait.starting) > 0 {
+	if len(r.wait.starting) > 0 || !r.parts.guardedUntil.IsZero() {
 		r.updatePickers(time.Now()) // Without constraints, the engine would serve the clients that wait.
 	}
 	return nil

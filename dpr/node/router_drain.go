@@ -23,7 +23,11 @@ func (r *router) drainMore(what Drain) { r.changeDrain(func(was Drain) Drain { r
 func (r *router) changeDrain(change func(Drain) Drain) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	wasMoving := r.view.Load().movesBoundClients()
 	r.publishState(func(v *view) { v.drain = change(v.drain) })
+	if !r.ended && r.view.Load().movesBoundClients() != wasMoving {
+		_ = r.publishSelf(r.current.Load()) // This cannot fail, since the setup was valid before.
+	}
 	hasPickers := r.refreshed.Load() != nil // If not, the loop is about to build the first ones.
 	if !r.ended && hasPickers {
 		r.updatePickers(time.Now())

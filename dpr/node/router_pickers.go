@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -45,7 +46,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		udpDrains      []udpDrain
 		awaited        []string
 		needRouter     []string
-		persistence    = make(map[string]time.Duration)
+		bound          = boundServices{times: make(map[string]time.Duration)}
 		withPeer       []string
 		someUseNotices bool // a service has current notices
 		someUseReports bool // a service has redirected flows, and no current notices
@@ -79,14 +80,15 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		} else {
 			constraints.Behind = isBehind
 		}
-		if s.Persistence > 0 {
-			persistence[s.Name] = s.Persistence
-			constraints.TemplatesUnsynced = r.templates.IsUnsynced()
-			constraints.QUIC = s.QUIC
+		if constraints.BindingTime() > 0 {
 			constraints.TemplatesOf = s.findTCPTwin(services)
+			constraints.LacksTemplates, constraints.AwaitsTemplates = r.templates.Lacks(cmp.Or(constraints.TemplatesOf, s.Name))
+			constraints.IgnoresTemplates = s.isDryRun() || facts.NoRedirects
+			constraints.Joining = facts.Joining
+			bound.add(s.Name, constraints)
 		}
 		awaited = append(awaited, r.findAwaited(constraints)...)
-		isListening := facts.Joining || r.isListening(&s, outcome.NeedsRouter, now)
+		isListening := facts.Joining || r.isListening(&s, now)
 		constraints.NoTrials = s.isDryRun() || isListening || constraints.Behind
 
 		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)
@@ -112,10 +114,33 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		v.awaited = awaited
 		v.needRouter = needRouter
 		v.renewsWait = !r.cfg.NoPin && !v.joining && r.wait.isOver(now)
-		v.persistence = persistence
+		v.bindingTimes = bound.times
+		v.persistent = bound.persistent
+		v.keepsClients = bound.keptHere
+		v.awaitsTemplates = bound.awaitTemplates
 		v.withPeer = withPeer
 	})
 	return someUseNotices && !someUseReports
+}
+
+// boundServices gathers what the view says about the services that bind clients.
+type boundServices struct {
+	times                map[string]time.Duration
+	persistent, keptHere []string
+	awaitTemplates       bool
+}
+
+func (b *boundServices) add(service string, c *choice.Constraints) {
+	b.times[service] = c.BindingTime()
+	b.awaitTemplates = b.awaitTemplates || c.AwaitsTemplates
+	if c.Persistence == 0 || c.TemplatesOf != "" {
+		return
+	}
+	b.persistent = append(b.persistent, service)
+	keepsThemHere := func(h choice.Candidate) bool { return h.ID == "" && h.KeepsClients() }
+	if slices.ContainsFunc(c.Hosts, keepsThemHere) {
+		b.keptHere = append(b.keptHere, service)
+	}
 }
 
 // withoutStack returns an error's first line. The stack of a panic differs each time.
@@ -129,10 +154,12 @@ func withoutStack(err error) string {
 // That no usable host serves one of the frontends is too rare to look for: its clients wait for the slower verdict.
 func (r *router) findAwaited(c *choice.Constraints) (ids []string) {
 	hasUsableHost := slices.ContainsFunc(c.Hosts, func(h choice.Candidate) bool { return h.Usable })
+	hasBoundClients := c.BindingTime() > 0 && r.engine.Control().HasTemplates()
+	if hasUsableHost && !hasBoundClients {
+		return nil
+	}
 	for _, host := range c.Hosts {
-		hasBoundClients := c.Persistence > 0 && r.templates.HasBoundClients(host)
-		isNeeded := hasBoundClients || !hasUsableHost
-		if host.Awaited && isNeeded {
+		if host.Awaited {
 			ids = append(ids, host.ID)
 		}
 	}

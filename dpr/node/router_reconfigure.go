@@ -61,10 +61,8 @@ func (r *router) listenForSessions(old, next *setup) {
 }
 
 // isListening reports whether a service listens for its server's sessions. A server that is down has none.
-// needsRouter says that this host must not simply serve new flows, not even those that a guard has held.
-func (r *router) isListening(s *Service, needsRouter bool, now time.Time) bool {
-	isGuarded := s.Proto == dpr.UDP && !needsRouter && now.Before(r.guardedUntil)
-	if !isGuarded && !now.Before(r.listensUntil[s.Name]) {
+func (r *router) isListening(s *Service, now time.Time) bool {
+	if !now.Before(r.listensUntil[s.Name]) {
 		return false
 	}
 	health := r.monitor.Health(s.Name)

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/load/notices"
@@ -23,6 +24,9 @@ func (r *router) publishSelf(s *setup) error {
 		service.Conns = r.engine.Control().ServingGauge(service.Name)
 		service.Full = r.tableFull || r.blocked // In both cases, this host cannot serve redirected flows.
 		service.Bridged = r.bridged
+		if v.movesBoundClients() && slices.Contains(s.listPersistent(), service.Name) {
+			service.Weight = new(0) // Bound clients stay with a host that only drains, and leave one without weight.
+		}
 		service.Frontends = v.own.AsReported(service.Frontends)
 		health := r.monitor.Health(service.Name)
 		service.Unhealthy = !health.Healthy
@@ -47,6 +51,12 @@ func (v *view) state() reports.State {
 		return reports.Joining
 	}
 	return reports.Up
+}
+
+// movesBoundClients reports whether this host drains in a way that moves the clients that are bound to it. A host that
+// redirects nothing is about to leave, and cannot wait for them.
+func (v *view) movesBoundClients() bool {
+	return v.drain&StopServing != 0 && v.drain&(MoveBoundClients|StopRedirecting) != 0
 }
 
 // publishState is publish for the facts from which the state follows. It wakes the loop, even if the state stays.

@@ -73,9 +73,6 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 		response, e.OK = r.syncWith(ctx, host, request.Addrs, held)
 		e.Records = response.Records
 		e.Hears = response.Hears
-		if e.OK {
-			r.templates.Fetch(ctx, targetOf(host), request.Addrs)
-		}
 	case cluster.QueryFlows:
 		_, e.OK = r.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:

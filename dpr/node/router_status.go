@@ -23,7 +23,7 @@ func (r *router) Status() status.Status {
 		ID:          r.cfg.ID,
 		State:       v.state(),
 		Joining:     v.joining,
-		Drain:       status.Drain{NoNewFlows: v.drain&StopServing != 0, NoRedirects: v.drain&StopRedirecting != 0},
+		Drain:       v.drain.forStatus(),
 		Lost:        v.own.Missed(),
 		Datapath:    string(r.parts.datapathKind),
 		Services:    make(map[string]status.ServiceState),
@@ -75,17 +75,22 @@ func (r *router) Status() status.Status {
 		s.MTU[id] = w.mtu
 		s.RouteMTU[id] = w.configured
 	}
+	bound := r.templates.ClientsOf(r.cfg.ID, v.keepsClients)
 	for _, service := range r.current.Load().Services {
 		s.Services[service.Name] = status.ServiceState{
-			Addrs:        slices.Clone(service.Addrs),
-			Backup:       slices.Clone(service.Backup),
-			Direct:       slices.Clone(service.Direct),
-			Conns:        r.usage.served(service.Name),
-			Waiting:      r.notifier.Waiting(service.Name),
-			Waits:        r.notifier.Waits(service.Name, time.Minute),
-			DryRun:       r.describeDryRun(&service),
-			NoUsablePeer: !slices.Contains(v.withPeer, service.Name),
-			Healthy:      r.monitor.Health(service.Name).Healthy,
+			Persistence:      service.Persistence,
+			IsHashed:         service.isHashed(),
+			BoundClients:     bound[service.Name].Count,
+			SomeBoundClients: bound[service.Name].Some,
+			Addrs:            slices.Clone(service.Addrs),
+			Backup:           slices.Clone(service.Backup),
+			Direct:           slices.Clone(service.Direct),
+			Conns:            r.usage.served(service.Name),
+			Waiting:          r.notifier.Waiting(service.Name),
+			Waits:            r.notifier.Waits(service.Name, time.Minute),
+			DryRun:           r.describeDryRun(&service),
+			NoUsablePeer:     !slices.Contains(v.withPeer, service.Name),
+			Healthy:          r.monitor.Health(service.Name).Healthy,
 		}
 	}
 	s.UnlistedQUIC = r.current.Load().listUnlistedQUIC(r.parts.Network)

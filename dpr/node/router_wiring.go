@@ -38,6 +38,10 @@ type wiring struct {
 	takenOver  []string // the peers that this host has taken over, as of the checkpoint
 	isFinal    bool     // no router will adopt the flows
 
+	// guardedUntil is until when the guard of a boot may hold new flows. The engine holds them, too, since BPF would
+	// redirect a peer's session before the guard sees it. It is zero once the router knows its peers' sessions.
+	guardedUntil time.Time
+
 	// The peers were last computed from these.
 	setup    *setup
 	own      *frontends.Own
@@ -62,7 +66,11 @@ type wiring struct {
 // apply makes all components match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
 // refuses new services, the old ones remain the applied ones. After any error, the next call tries again.
 func (w *wiring) apply(s *setup, v *view) error {
-	w.engine.Control().HoldDatagrams(v.cluster.HoldDatagrams)
+	held := v.cluster.HoldNewFlows
+	if time.Now().Before(w.guardedUntil) {
+		held = slices.Concat(held, s.frontendAddrs())
+	}
+	w.engine.Control().HoldNewFlows(held)
 	services := withTakeovers(s.endpoints(), v.cluster)
 	w.refused = nil
 	if reflect.DeepEqual(services, w.applied.Services) {
@@ -102,6 +110,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	next := datapath.State{
 		Services:   services,
 		NeedRouter: v.needRouter,
+		Persistent: s.listPersistent(),
 		RenewsWait: v.renewsWait,
 		Peers:      w.enginePeers,
 		Shared:     w.shared,

@@ -40,7 +40,7 @@ services:
     # bytes. Required.
   - name: web
     # tcp, udp or quic. With quic, a connection keeps its host when its client's port or
-    # address changes, and persistence is 1m by default.
+    # address changes.
     #protocol: tcp
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
     # list such as [80, 443, 8000-8010]. Two services can have the same port if their addrs differ,
@@ -61,8 +61,9 @@ services:
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
     #policy: least-connections
     # Keeps a client on one host. The policy chooses the host for the client's first connection.
-    # Further connections to the same address go to that host, on all of the service's ports, until
-    # the client has had no connection for this long. From 1s to 168h; see docs/APPLICATIONS.md.
+    # Further connections go to that host, whichever host and port of the service the client dials,
+    # until it has had no connection for this long. From 1s to 168h; see docs/APPLICATIONS.md.
+    # With persistence, the default policy is rendezvous:by=client, a hash of the client's address.
     #persistence: 5m                 # example; default: each connection is placed by itself
     # Clients that always get the host that they dial, even if it drains or is unhealthy:
     # monitoring, deploy scripts, and clients that balance by themselves.

@@ -80,8 +80,9 @@ type Output struct {
 	Handovers uint32
 	// Hold lists the addresses at which packets of unknown flows are dropped instead of reset.
 	Hold []netip.Addr
-	// HoldDatagrams lists the addresses that this host has taken over, and at which no UDP flow may begin yet.
-	HoldDatagrams []netip.Addr
+	// HoldNewFlows lists the addresses that this host has taken over, and at which a peer may have
+	// sessions that this host does not know yet.
+	HoldNewFlows []netip.Addr
 	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
 	// admitted, or two new hosts would wait for each other.
 	Verifying []netip.AddrPort

@@ -533,6 +533,6 @@ func TestDatagramsWaitForNoDeadHost(t *testing.T) {
 
 func (s story) holdsNoDatagrams() bool {
 	return !slices.ContainsFunc(s.hosts, func(h *host) bool {
-		return h.router != nil && h.router.out != nil && len(h.router.out.HoldDatagrams) > 0
+		return h.router != nil && h.router.out != nil && len(h.router.out.HoldNewFlows) > 0
 	})
 }

@@ -53,8 +53,8 @@ func (m *Machine) stepSync(in *Input) {
 			owed = append(owed, p.takeover.Addrs...)
 		}
 		if p.takeover.Phase != Idle && m.anyPeer(func(server *peer) bool { return m.holdsDatagramsFor(server, p) }) {
-			m.out.HoldDatagrams = append(m.out.HoldDatagrams, p.takeover.Addrs...)
-			m.wakeAt(p.lastSeen.Add(choice.MaxDatagramHold))
+			m.out.HoldNewFlows = append(m.out.HoldNewFlows, p.takeover.Addrs...)
+			m.wakeAt(p.lastSeen.Add(choice.MaxHold))
 		}
 	}
 
@@ -206,7 +206,7 @@ func (m *Machine) holdsFor(p *peer) bool {
 // routerless peer, whose next router may restore them in user space. The sessions of an unreachable peer move anyway.
 func (m *Machine) holdsDatagramsFor(p, owner *peer) bool {
 	// The wait begins with the owner's failure, so that the restarts of a standby cannot prolong it.
-	if owner.takeover.Phase == Idle || m.since(owner.lastSeen) >= choice.MaxDatagramHold {
+	if owner.takeover.Phase == Idle || m.since(owner.lastSeen) >= choice.MaxHold {
 		return false
 	}
 	hasListed := !p.sync.lastFlows.Before(owner.takeover.Since)

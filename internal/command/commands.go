@@ -100,6 +100,9 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 		for _, text := range s.Warnings() {
 			warn(text)
 		}
+		for _, text := range s.Notes() {
+			fmt.Fprintln(cmd.ErrOrStderr(), "note: "+text)
+		}
 		if err := daemon.Check(cmd.Context(), s, warn); err != nil {
 			return err
 		}

@@ -143,6 +143,9 @@ func (*EngineOnly) CountWaiting(map[string]int) {}
 // Samples implements Datapath.
 func (t *EngineOnly) Samples() []evidence.Sample { return t.Engine.Control().TakeSamples() }
 
+// TakeProvenClients implements Datapath. The engine follows all flows that this host serves.
+func (*EngineOnly) TakeProvenClients() map[string][]netip.Addr { return nil }
+
 // SocketStates implements Datapath.
 func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	return t.Engine.Control().SocketStates(flows, states)

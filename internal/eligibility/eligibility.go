@@ -33,6 +33,8 @@ type Host struct {
 	Check Check
 	// Strict says that its server must get no client while it is unhealthy, even if no other can serve.
 	Strict bool
+	// Persistent says that the service is, so that a drain keeps the clients that are bound to the host.
+	Persistent bool
 	// Conns is the number of its connections.
 	Conns uint32
 	// Stats and Ejection are what its server's [OutlierDetector] says, here or on that host. The ejection is a guess.
@@ -102,8 +104,11 @@ type Unserved struct {
 func (v *Verdict) Eligible() bool { return v.Reason == None }
 
 // HasUnprobedPath reports whether one of the paths to the host has yet to be probed.
-func (v *Verdict) HasUnprobedPath() bool {
-	return slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed })
+func (v *Verdict) HasUnprobedPath() bool { return v.hasUnserved(Unprobed) }
+
+// hasUnserved reports whether the host cannot serve one of the frontends for a reason.
+func (v *Verdict) hasUnserved(r Reason) bool {
+	return slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == r })
 }
 
 // Evaluate returns a verdict for each host of a service, in the same order. It ignores all guesses.

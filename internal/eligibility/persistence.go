@@ -15,6 +15,8 @@ type PersistenceVerdict struct {
 	Usable bool
 	// ReturnsSoon says that those who cannot go there now should wait, since that is about to change.
 	ReturnsSoon bool
+	// IsCutOff says that the host is well, but that a path to it is broken. So other entry hosts may reach it.
+	IsCutOff bool
 }
 
 // Outages remembers since when the hosts of one service have not been fully eligible. The zero value is ready.
@@ -35,11 +37,13 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 	ongoing := make(map[string]outage)
 	for i := range hosts {
 		h := &hosts[i]
-		v := &verdicts[i]
+		v := h.verdictForBound(&verdicts[i])
 		// This host's own server needs no peer, so it can serve while the router still joins.
 		isJoiningHere := h.Local && v.Reason == Joining
 		servesAlready := isJoiningHere && h.Check.isHealthy() && !h.isBackup()
 		result[i].Usable = v.Eligible() || servesAlready
+		isWell := v.Eligible() || v.Reason == PathBroken
+		result[i].IsCutOff = isWell && v.hasUnserved(PathBroken)
 		if o, isOut := p.track(h, v, now); isOut {
 			ongoing[h.ID] = o
 			result[i].ReturnsSoon = o.isAwaited(h)
@@ -47,6 +51,26 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 	}
 	p.byHost = ongoing
 	return result
+}
+
+// drainKeepsClients reports whether the host drains, but goes on serving the clients that are bound to it. A router that
+// stops also says that it drains, and one that is to move those clients reports the weight 0.
+func (h *Host) drainKeepsClients() bool {
+	return h.Persistent && h.Draining && !h.Stopped && h.Weight > 0
+}
+
+// verdictForBound returns the verdict for the clients that are bound to the host, given the one for new clients.
+func (h *Host) verdictForBound(v *Verdict) *Verdict {
+	if !h.drainKeepsClients() {
+		return v
+	}
+	undrained := *h
+	undrained.Draining = false
+	own := undrained.evaluate()
+	if v.Excluded && !own.Excluded { // The other hosts are the reason, as when a backup is no longer needed.
+		return v
+	}
+	return &own
 }
 
 // MustRedirect reports whether some new flows have to go to a peer, whatever the load is: their clients may be bound to

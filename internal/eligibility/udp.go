@@ -27,8 +27,9 @@ func (h *Host) judgeUDPFlows(v *Verdict, hasAlternative bool) {
 		v.Failing = true
 	}
 
-	isDraining := h.Draining && !h.Stopped // a router that stops says in its last report that it drains
-	shouldRelease := isDraining || h.isCutOff()
+	isDraining := h.Draining && !h.Stopped               // a router that stops says in its last report that it drains
+	losesClients := isDraining && !h.drainKeepsClients() // the flow of a client that stays would only return
+	shouldRelease := losesClients || h.isCutOff()
 	v.ReleasesUnreplied = hasAlternative && shouldRelease
 }
 

@@ -15,12 +15,19 @@ type drainRequest struct {
 	By string `json:"requested_by"`
 }
 
-// drainMessages has the log's message for each kind of drain.
-var drainMessages = map[status.Drain]string{
-	{}:                                    "this host takes connections again",
-	{NoNewFlows: true}:                    "this host takes no new connections",
-	{NoRedirects: true}:                   "this host redirects no connections",
-	{NoNewFlows: true, NoRedirects: true}: "this host takes no new connections, and redirects none",
+// describeDrain returns the log's message for a drain.
+func describeDrain(d status.Drain) string {
+	switch {
+	case d.NoNewFlows && d.NoRedirects:
+		return "this host takes no new connections, and redirects none"
+	case d.NoNewFlows && d.MovesBoundClients:
+		return "this host takes no new connections, not even of its bound clients"
+	case d.NoNewFlows:
+		return "this host takes no new connections"
+	case d.NoRedirects:
+		return "this host redirects no connections"
+	}
+	return "this host takes connections again"
 }
 
 var drainRPC = procedure[drainRequest, Host]{path: "/drain", respond: (*run).drain}
@@ -38,6 +45,6 @@ func (r *run) drain(ctx context.Context, request drainRequest) (Host, error) {
 			r.Log.Warn("the next router will not know of this change", "err", err)
 		}
 	}
-	r.Log.Info(drainMessages[request.Drain], "event", "drain", "by", request.By)
+	r.Log.Info(describeDrain(request.Drain), "event", "drain", "by", request.By)
 	return r.viewSelf(ctx, struct{}{})
 }

@@ -7,8 +7,11 @@
 //
 // New connections then go to the near host with the fewest requests in flight. A host that drains, or stays clearly
 // busier than its near peers, sheds connections: it answers with "Connection: close", which for HTTP/2 is a GOAWAY (RFC
-// 9113, section 6.8). Requests in flight go on, and the client dials again for its next one. A persistent service sheds
-// only in a drain, since its clients would come back. Connections that send no request, and those of HTTP/3, are not shed.
+// 9113, section 6.8). Requests in flight go on, and the client dials again for its next one. Connections that send no
+// request, and those of HTTP/3, are not shed.
+//
+// A persistent service is left to the hash that places its clients by default. It sheds only in a drain that moves bound
+// clients, since they would come back otherwise.
 //
 // Use the package on all hosts of a service. It is experimental: it may change in any release.
 //
@@ -99,8 +102,9 @@ func (b *fewestRequests) shouldShed(now time.Time) bool {
 	if p == nil || now.Sub(p.builtAt) > maxPickerAge || p.self < 0 || !p.hasPeer {
 		return false
 	}
-	if p.Hosts[p.self].Flags&lb.Draining != 0 {
-		return true
+	if self := &p.Hosts[p.self]; self.Flags&lb.Draining != 0 {
+		keepsBoundClients := p.Persistent && self.Weight > 0
+		return !keepsBoundClients
 	}
 	if p.Persistent || !b.mu.TryLock() { // Requests must not queue up here, and a sample of them is enough.
 		return false
@@ -137,6 +141,9 @@ func (b *fewestRequests) Build(s *lb.Snapshot) lb.Picker {
 		}
 	}
 	b.latest.Store(p)
+	if s.Persistent {
+		return policies.Rendezvous{By: policies.ByClient}.Build(s) // Only a hash makes all hosts choose alike.
+	}
 	return p
 }
 

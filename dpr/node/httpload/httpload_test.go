@@ -57,11 +57,26 @@ func newSite(t *testing.T, persistence time.Duration, isWrapped bool) site {
 	return s
 }
 
+// newClientOfFirstHost returns a client that the first host serves if both are idle, also if a hash places it.
+func (s site) newClientOfFirstHost() *nodetest.Client {
+	for {
+		client := s.NewClient()
+		before := s.Node(0).Status().Services["web"].RedirectedOut
+		conn, err := client.Dial(s.t.Context(), "tcp", fmt.Sprint(s.Config(0).Addr, ":80"))
+		require.NoError(s.t, err)
+		conn.Close()
+		time.Sleep(time.Second)
+		if s.Node(0).Status().Services["web"].RedirectedOut == before {
+			return client
+		}
+	}
+}
+
 // post sends ten requests a second to the first host, from one client, and calls event after the first second. It
 // returns how many requests the second host has served, and how often the client has dialled.
 func (s site) post(event func()) (byPeer, dials int64) {
 	var served, dialled atomic.Int64
-	from := s.NewClient()
+	from := s.newClientOfFirstHost()
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 		dialled.Add(1)
 		return from.Dial(ctx, network, address)
@@ -92,22 +107,20 @@ func (s site) post(event func()) (byPeer, dials int64) {
 
 func TestLastingConnectionsMove(t *testing.T) {
 	for name, tt := range map[string]struct {
-		persistence              time.Duration
-		isWrapped, drains, moves bool
+		persistence      time.Duration
+		drain            node.Drain
+		isWrapped, moves bool
 	}{
-		"the control":                  {drains: true},
-		"from a busy host":             {isWrapped: true, moves: true},
-		"not a bound client":           {isWrapped: true, persistence: time.Minute},
-		"a bound client, if it drains": {isWrapped: true, persistence: time.Minute, drains: true, moves: true},
+		"the control":                       {drain: node.StopServing},
+		"from a busy host":                  {isWrapped: true, moves: true},
+		"not a bound client":                {isWrapped: true, persistence: time.Minute},
+		"not a bound client in a drain":     {isWrapped: true, persistence: time.Minute, drain: node.StopServing},
+		"a bound client, in a forced drain": {isWrapped: true, persistence: time.Minute, drain: node.StopServing | node.MoveBoundClients, moves: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newSite(t, tt.persistence, tt.isWrapped)
-				byPeer, dials := s.post(func() {
-					if tt.drains {
-						s.Node(0).Drain(node.StopServing)
-					}
-				})
+				byPeer, dials := s.post(func() { s.Node(0).Drain(tt.drain) })
 				require.Equal(t, tt.moves, byPeer > 0, byPeer)
 				require.Equal(t, tt.moves, dials > 1, dials)
 			})

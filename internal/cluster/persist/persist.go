@@ -1,15 +1,20 @@
-// Package persist keeps the templates by which the engine binds the clients of a persistent service to hosts.
+// Package persist keeps the templates by which the engine binds clients to hosts, and makes them the same on all hosts.
 //
-// A [Keeper] renews the templates while their clients have connections, and sends a copy of each to one peer
-// (replicas.go). Whoever syncs flows at an address also fetches its templates, so restarts, takeovers and returns need
-// no code of their own. A file helps where no peer can (file.go).
+// A [Keeper] binds the clients that this host's server has seen, and renews their templates while they have
+// connections. It tells all peers what has changed (news.go). A router that starts fetches all templates from one peer
+// (fetch.go). A file helps where no peer can (file.go).
+//
+// Copies may come in any order and any number of times, since the engine merges them by one rule; see choice.Template.
 package persist
 
 import (
+	"cmp"
 	"context"
 	"iter"
 	"log/slog"
 	"maps"
+	"net/http"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -19,7 +24,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/flow/choice"
-	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
@@ -28,14 +32,10 @@ import (
 )
 
 const (
-	// Connections are listed renewalsPerPersistence times in the shortest persistence, and at least once in
-	// maxRenewalInterval. A template outlasts its time by at most two such intervals.
-	renewalsPerPersistence = 8
-	maxRenewalInterval     = 30 * time.Second
-	// The pause after a listing or a round of copies is at least pauseFactor times as long as that work.
+	// The pause after a listing of the connections is at least pauseFactor times as long as the listing.
 	pauseFactor = 20
-	// lastCopiesTimeout is how long a Keeper that stops waits for its peers.
-	lastCopiesTimeout = 500 * time.Millisecond
+	// lastNewsTimeout is how long a Keeper that stops waits for its peers.
+	lastNewsTimeout = 500 * time.Millisecond
 )
 
 // A State is what a Keeper must know of its node. What the fields refer to must not change.
@@ -44,8 +44,10 @@ type State struct {
 	Cluster *cluster.Output
 	// Joining says that this host may not have heard all its peers yet.
 	Joining bool
-	// Persistence has the time of each persistent service, by name. The engine must have got it already.
-	Persistence map[string]time.Duration
+	// BindingTimes has the time of each service that binds clients, by name. The engine must have got it already.
+	BindingTimes map[string]time.Duration
+	// Shared names those of these services whose templates all hosts have.
+	Shared []string
 	// RoundTrip is the round-trip time of the farthest peer.
 	RoundTrip time.Duration
 }
@@ -53,122 +55,235 @@ type State struct {
 // isSyncing reports whether peers may know of flows at this host's addresses that it does not.
 func (s *State) isSyncing() bool { return s.Joining || len(s.Cluster.Hold) > 0 }
 
-// A ListFunc is flowsync.Syncer.Connections.
-type ListFunc func(*frontends.Own, []cluster.Peer) (iter.Seq[dpr.FlowInfo], error)
+func (s *State) isShared(service string) bool { return slices.Contains(s.Shared, service) }
+
+// listPeers returns the peers that can be called, and that have one of the shared services.
+func (s *State) listPeers() (peers []*cluster.Peer) {
+	for i := range s.Cluster.Peers {
+		p := &s.Cluster.Peers[i]
+		hasService := func(name string) bool { return frontends.FindService(p.Member, name) != nil }
+		if p.State == cluster.Alive && slices.ContainsFunc(s.Shared, hasService) {
+			peers = append(peers, p)
+		}
+	}
+	return peers
+}
+
+func targetOf(p *cluster.Peer) rpc.Target {
+	return rpc.Target{ID: p.ID, Addr: p.Node, Lane: rpc.ClientLane}
+}
+
+// A Config has the parts of a node that a Keeper works with.
+type Config struct {
+	Engine *dpr.Engine
+	// Connections is flowsync.Syncer.Connections.
+	Connections func(*frontends.Own, []cluster.Peer) (iter.Seq[dpr.FlowInfo], error)
+	// TakeProvenClients is that of datapath.Datapath.
+	TakeProvenClients func() map[string][]netip.Addr
+	Call              rpc.CallFunc
+	// File is where the templates outlive the router. It may be empty.
+	File string
+	Log  *slog.Logger
+}
 
 // A Keeper keeps the templates of one engine. Several goroutines may call its methods at once.
 type Keeper struct {
+	cfg    Config
 	engine dpr.Control
-	list   ListFunc
-	call   rpc.CallFunc
-	file   string
-	log    *slog.Logger
 
 	state        atomic.Pointer[State]
-	persistent   chan struct{}                   // signalled while a service is persistent
-	restored     atomic.Bool                     // the file was read
-	background   panics.Group                    // the goroutines of Fetch
-	fetches      atomic.Int32                    // how many fetches are under way
-	firstTries   sync.Map                        // the names of the fetches that are in their first try
-	boundHosts   atomic.Pointer[map[uint32]bool] // the hashes of the hosts to which clients of this host are bound
+	hasWork      chan struct{} // signalled while a service binds clients
+	mayFetch     chan struct{} // signalled while a shared service lacks the peers' templates
+	changed      chan struct{} // signalled when Lacks may have changed
+	hasReadFile  atomic.Bool
 	loggedErrors once.Filter
 
+	mu        sync.Mutex
+	listeners map[string]*listener // by peer
+	fetches   map[string]*fetch    // by shared service
+
 	// Only the goroutine of Run uses the rest.
-	listed       time.Time            // when connections were last listed
-	listAt       time.Time            // the earliest time for the next listing
-	listedIn     State                // the state at the last listing
-	wasChanging  bool                 // flows were being restored, or services had changed, at the last listing
-	incarnations map[string]uint64    // the incarnation of each replica peer, by ID
-	sent         map[string]time.Time // by peer: it has all templates that were last used before this time
+	listed      time.Time // when connections were last listed
+	listAt      time.Time // the earliest time for the next listing
+	listedIn    State     // the state at the last listing
+	wasChanging bool      // flows were being restored, or services had changed, at the last listing
 }
 
-// New returns a Keeper for which no service is persistent. file may be empty.
-func New(engine *dpr.Engine, list ListFunc, call rpc.CallFunc, file string, log *slog.Logger) *Keeper {
+// New returns a Keeper for which no service binds clients.
+func New(cfg Config) *Keeper {
 	k := &Keeper{
-		engine:     engine.Control(),
-		list:       list,
-		call:       call,
-		file:       file,
-		log:        log,
-		persistent: make(chan struct{}, 1),
+		cfg:       cfg,
+		engine:    cfg.Engine.Control(),
+		hasWork:   make(chan struct{}, 1),
+		mayFetch:  make(chan struct{}, 1),
+		changed:   make(chan struct{}, 1),
+		listeners: make(map[string]*listener),
+		fetches:   make(map[string]*fetch),
 	}
 	k.Observe(State{Own: new(frontends.Own), Cluster: new(cluster.Output), Joining: true})
 	return k
 }
 
+// The paths of this package's calls on the control channel.
+const (
+	pathNews = "/templates/news" // these templates have changed
+	pathPage = "/templates/page" // which templates do you have?
+)
+
+// HandleCalls makes the Keeper respond to its peers' calls.
+func (k *Keeper) HandleCalls(mux *http.ServeMux) {
+	rpc.Handle(mux, pathNews, k.receiveNews)
+	rpc.Handle(mux, pathPage, k.servePage)
+}
+
 // Observe replaces the state. It does not wait.
 func (k *Keeper) Observe(s State) {
 	k.state.Store(&s)
-	if len(s.Persistence) > 0 {
-		cadence.Signal(k.persistent)
+	if len(s.BindingTimes) > 0 {
+		cadence.Signal(k.hasWork)
+	}
+	if isIncomplete := k.updateFetches(&s); isIncomplete {
+		cadence.Signal(k.mayFetch)
 	}
 }
 
 // travelTime returns how much longer a call may take because of the way to a peer.
 func (k *Keeper) travelTime() time.Duration { return rpc.TravelTime(k.state.Load().RoundTrip) }
 
-// IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
-func (k *Keeper) IsUnsynced() bool {
-	awaitsFile := k.file != "" && !k.restored.Load()
-	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
-}
-
-// HasBoundClients reports whether clients of this host were bound to a host when the last copies were sent.
-func (k *Keeper) HasBoundClients(host choice.Candidate) bool {
-	hosts := k.boundHosts.Load()
-	return hosts != nil && (*hosts)[host.Hash]
-}
-
-// Run renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
+// Run does the Keeper's work until ctx is done. It sleeps while no service binds clients.
 func (k *Keeper) Run(ctx context.Context) error {
-	for {
+	var calls panics.Group
+	calls.Go(ctx, func() { k.runFetches(ctx) })
+	for ctx.Err() == nil {
 		select {
-		case <-k.persistent:
+		case <-k.hasWork:
+			k.keep(ctx, &calls)
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastCopiesTimeout+k.travelTime())
-			defer cancel()
-			k.sendCopies(last)
-			k.Save() // The router may be killed while it takes its leave.
-			return nil
 		}
-		for s := k.state.Load(); len(s.Persistence) > 0 && ctx.Err() == nil; s = k.state.Load() {
-			k.renew(s)
-			took := k.sendCopies(ctx)
-			cadence.Sleep(ctx, cadence.Wait(time.Now(), max(reports.DefaultPeriod, pauseFactor*took)))
+	}
+	calls.Wait()
+
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastNewsTimeout+k.travelTime())
+	defer cancel()
+	k.proveClients()
+	k.sendNews(last, &calls)
+	k.Save() // The router may be killed while it takes its leave.
+	calls.Wait()
+	return nil
+}
+
+// keep works in rounds for as long as a service binds clients. It starts its calls in a group.
+func (k *Keeper) keep(ctx context.Context, calls *panics.Group) {
+	for s := k.state.Load(); len(s.BindingTimes) > 0; s = k.state.Load() {
+		k.restore()
+		k.proveClients()
+		k.renew(s)
+		k.sendNews(ctx, calls)
+		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), choice.TemplatePeriod)) {
+			return
 		}
-		if ctx.Err() == nil {
-			k.engine.ExpireTemplates(time.Now())
+	}
+	k.engine.ExpireTemplates(time.Now())
+}
+
+// proveClients tells the engine of the handshakes that only the datapath has seen.
+func (k *Keeper) proveClients() {
+	if len(k.state.Load().Shared) == 0 {
+		return
+	}
+	now := time.Now()
+	for service, clients := range k.cfg.TakeProvenClients() {
+		for _, client := range clients {
+			k.engine.ProveClient(service, client, now)
 		}
 	}
 }
 
-// renew lists the connections if a listing is due. It renews their templates, expires unused templates, and saves the
-// file. A listing is always due while flows are being restored or services change, and once more afterwards, so that
-// clients are soon bound.
+// renew lists the connections if a listing is due. It renews their templates, frees the room of expired ones, and saves
+// the file. A listing is always due while flows are being restored or services change, and once more afterwards, so that
+// the clients of older connections are soon bound.
 func (k *Keeper) renew(s *State) {
 	began := time.Now()
-	shortest := slices.Min(slices.Collect(maps.Values(s.Persistence)))
-	interval := min(shortest/renewalsPerPersistence, maxRenewalInterval)
-	isChanging := s.isSyncing() || s.Own != k.listedIn.Own || !maps.Equal(s.Persistence, k.listedIn.Persistence)
+	interval := choice.ListingInterval(slices.Min(slices.Collect(maps.Values(s.BindingTimes))))
+	isChanging := s.isSyncing() || s.Own != k.listedIn.Own || !maps.Equal(s.BindingTimes, k.listedIn.BindingTimes)
 	isDue := began.Sub(k.listed) >= interval || isChanging || k.wasChanging
 	if !isDue || began.Before(k.listAt) {
 		return
 	}
-	flows, err := k.list(s.Own, s.Cluster.Peers)
+	flows, err := k.cfg.Connections(s.Own, s.Cluster.Peers)
 	if err != nil {
-		return // no template expires until the connections can be listed
+		return // The next round tries again.
 	}
 	for f := range flows {
-		if !f.PeerGone && f.State != flowstate.Embryonic && f.State != flowstate.Closed {
-			k.engine.RenewTemplate(f.Proto, f.FlowKey, f.Peer, began)
-		}
+		k.engine.RenewTemplate(&f, began)
 	}
-	if !k.listed.IsZero() {
-		k.engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
-	}
+	k.engine.ExpireTemplates(began)
 	k.Save()
 	k.listed = began
-	k.listAt = began.Add(pauseFactor * time.Since(began))
+	k.listAt = began.Add(min(pauseFactor*time.Since(began), 2*interval))
 	k.listedIn = *s
 	k.wasChanging = isChanging
+}
+
+// Clients are those of one service that are bound to a host.
+type Clients struct {
+	Count int
+	// Some has the few that were active last, and so will stay longest.
+	Some []netip.Addr
+}
+
+// ClientsOf returns the clients that are bound to a host, for each of some services. It reads all templates, which takes
+// a few milliseconds for 100,000.
+func (k *Keeper) ClientsOf(host string, services []string) map[string]Clients {
+	if len(services) == 0 {
+		return nil
+	}
+	const maxNamed = 5
+	hash := uint32(reports.HashHost(host))
+	byIdleTime := func(a, b choice.Template) int { return cmp.Compare(a.Idle, b.Idle) }
+	counts := make(map[string]int)
+	latest := make(map[string][]choice.Template)
+	for service, t := range k.engine.Templates(time.Now()) {
+		if t.Host != hash || !slices.Contains(services, service) {
+			continue
+		}
+		counts[service]++
+		if at, _ := slices.BinarySearchFunc(latest[service], t, byIdleTime); at < maxNamed {
+			list := slices.Insert(latest[service], at, t)
+			latest[service] = list[:min(len(list), maxNamed)]
+		}
+	}
+
+	all := make(map[string]Clients)
+	for service, count := range counts {
+		clients := Clients{Count: count}
+		for _, t := range latest[service] {
+			clients.Some = append(clients.Some, t.Client)
+		}
+		all[service] = clients
+	}
+	return all
+}
+
+// onlyShared leaves out the templates of the services that are not shared.
+func (k *Keeper) onlyShared(all iter.Seq2[string, choice.Template]) iter.Seq2[string, choice.Template] {
+	return func(yield func(string, choice.Template) bool) {
+		s := k.state.Load()
+		if len(s.Shared) == 0 {
+			return
+		}
+		for service, t := range all {
+			if s.isShared(service) && !yield(service, t) {
+				return
+			}
+		}
+	}
+}
+
+// merge gives the engine the templates of a batch that was made at some time.
+func (k *Keeper) merge(b batch, made time.Time) {
+	now := time.Now()
+	for service, records := range b {
+		k.engine.MergeTemplates(service, decode(records, max(now.Sub(made), 0)), now)
+	}
 }

@@ -261,21 +261,23 @@ func drainCommand() *cobra.Command {
 		Args:  cli.ArgCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
 still dial there, unless the service lists the client as direct. Its open connections continue.
+The clients that persistence has bound to it keep coming, too, unless you give --force.
 It stays drained until undrain, also if its router restarts.
 A program that embeds the router forgets the drain when it exits.`,
 	}
 	connect := clientFlag(cmd)
 	cmd.ValidArgsFunction = completeHostIDs(connect)
 	keep := cmd.Flags().Bool("keep", false, "redirect nothing, either: the host then serves the clients that still dial it")
+	force := cmd.Flags().Bool("force", false, "also move its bound clients, which lose what its server remembers of them")
 	wait := cmd.Flags().Bool("wait", false, "wait until its server may be restarted, and say whether the machine may be switched off")
-	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "with --wait: wait at most this long")
+	timeout := cmd.Flags().Duration("timeout", 0, "with --wait: wait at most this long (default: the longest persistence plus 5m)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		host, err := hostOrSelf(cmd.Context(), connect(), args)
 		if err != nil {
 			return err
 		}
 		var h inspect.Host
-		drain := status.Drain{NoNewFlows: true, NoRedirects: *keep}
+		drain := status.Drain{NoNewFlows: true, NoRedirects: *keep, MovesBoundClients: *force}
 		if err := connect().Do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", drain, &h); err != nil {
 			return err
 		}
@@ -283,15 +285,45 @@ A program that embeds the router forgets the drain when it exits.`,
 		if !*keep {
 			remindOfDirect(out, &h)
 		}
+		patience := drainTime
+		if persistence := longestPersistence(&h); persistence > 0 && !*force && !*keep {
+			patience += persistence
+			fmt.Fprintf(out, "The clients that are bound to %s stay there until they have been away for somewhat more than %v. "+
+				"A pool of connections or a busy NAT never leaves: \"carom drain %[1]s --force\" moves them all.\n", host, persistence)
+		}
 		if !*wait {
 			fmt.Fprintf(out, "%s takes no new connections. %s\n", host, describeRemaining(&h))
 			return nil
 		}
-		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
+		if cmd.Flags().Changed("timeout") {
+			patience = *timeout
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), patience)
 		defer cancel()
 		return awaitDrained(ctx, connect(), host, out)
 	}
 	return cmd
+}
+
+// longestPersistence returns that of a host's services, or 0 if none is persistent.
+func longestPersistence(h *inspect.Host) (longest time.Duration) {
+	for _, s := range h.Services {
+		longest = max(longest, time.Duration(s.Persistence*float64(time.Second)))
+	}
+	return longest
+}
+
+// explainTimeout returns the error for a drain that has not finished. h is the host's last view.
+func explainTimeout(host string, h *inspect.Host) error {
+	var some []string
+	for _, client := range h.SomeBoundClients {
+		some = append(some, client.String())
+	}
+	if len(some) == 0 {
+		return fmt.Errorf("%s still has or gets connections: wait longer with --timeout, or stop it and break them; its drain goes on", host)
+	}
+	return fmt.Errorf("%s still has bound clients, such as %s: wait longer with --timeout, or move them with --force; its drain goes on",
+		host, strings.Join(some, ", "))
 }
 
 // remindOfDirect says which clients still reach a drained host, since a test of that host is worthless if a peer responds.
@@ -328,16 +360,21 @@ const (
 	// drainPropagation is the longest time that other hosts take to learn that a host is draining.
 	drainPropagation  = 2 * time.Second
 	drainPollInterval = time.Second
+	// drainTime is how long a drain is waited for by default, beyond the persistence.
+	drainTime = 5 * time.Minute
 )
 
 // awaitDrained waits until a host's server may be restarted, and prints how many connections are left.
 func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) error {
 	propagated := time.Now().Add(drainPropagation)
 	last := ""
+	var h inspect.Host
 	for {
-		var h inspect.Host
-		err := c.Do(ctx, "GET", "/api/hosts/"+url.PathEscape(host), nil, &h)
-		if err != nil && ctx.Err() == nil {
+		var next inspect.Host
+		err := c.Do(ctx, "GET", "/api/hosts/"+url.PathEscape(host), nil, &next)
+		if err == nil {
+			h = next
+		} else if ctx.Err() == nil {
 			return err
 		}
 		if now := describeRemaining(&h); err == nil && now != last {
@@ -349,7 +386,7 @@ func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) er
 			return nil
 		}
 		if !cadence.Sleep(ctx, drainPollInterval) {
-			return fmt.Errorf("%s still has or gets connections: wait longer with --timeout, or stop it and break them; its drain goes on", host)
+			return explainTimeout(host, &h)
 		}
 	}
 }

@@ -57,7 +57,8 @@ func Reread(file string, running netip.Addr) (*Settings, error) {
 	return s, nil
 }
 
-// ReadPorts reads only the protocols and ports of a file's services. Unlike Read, it works before the network is up.
+// ReadPorts reads only what the guard needs of a file's services: protocols, ports, persistence and policies.
+// Unlike Read, it works before the network is up.
 func ReadPorts(file string) (services []node.Service, _ error) {
 	text, err := readFile(file)
 	if err != nil {
@@ -67,7 +68,10 @@ func ReadPorts(file string) (services []node.Service, _ error) {
 	if top := d.parse(text); top != nil {
 		top.list("services", func(n *yaml.Node, path string) {
 			var service node.Service
-			readPorts(d.section(path, n), &service)
+			f := d.section(path, n)
+			readPorts(f, &service)
+			f.duration("persistence", &service.Persistence)
+			readPolicy(f, &service)
 			if service.Port != 0 {
 				services = append(services, service)
 			}
@@ -218,17 +222,37 @@ func (s *Settings) readTimeouts(top *section) {
 	t.rejectUnknown()
 }
 
-func (s *Settings) readService(f *section) {
-	var service node.Service
-	var policy string
-	f.text("name", &service.Name)
-	readPorts(f, &service)
-	service.Addrs = s.readAddrs(f, len(s.Services))
+// Notes returns what an operator should know about settings that may well be right.
+func (s *Settings) Notes() (notes []string) {
+	for _, service := range s.Services {
+		policy := s.Policies[service.Name]
+		_, isDryRun := service.Policy.(policies.Stay)
+		hostsAgree := policy == "" || strings.Contains(policy, "by=client")
+		if service.Persistence > 0 && !isDryRun && !hostsAgree {
+			notes = append(notes, fmt.Sprintf("service %s has persistence and the policy %s. Its choice for a new client takes up to a second to reach "+
+				"the other hosts, so a client that dials a name can be split between servers during that second. Without a policy, all hosts choose alike",
+				service.Name, policy))
+		}
+	}
+	return notes
+}
+
+// readPolicy reads a service's policy, and returns it as it is written.
+func readPolicy(f *section, service *node.Service) (written string) {
 	f.scalar("policy", func(text string) (err error) {
-		policy = text
+		written = text
 		service.Policy, err = policies.Parse(text)
 		return err
 	})
+	return written
+}
+
+func (s *Settings) readService(f *section) {
+	var service node.Service
+	f.text("name", &service.Name)
+	readPorts(f, &service)
+	service.Addrs = s.readAddrs(f, len(s.Services))
+	policy := readPolicy(f, &service)
 	f.duration("persistence", &service.Persistence)
 	readList(f, "direct", &service.Direct, parseClients)
 	f.boolean("balance_peers", &service.BalancePeers)

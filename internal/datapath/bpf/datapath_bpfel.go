@@ -148,12 +148,13 @@ type datapathNatInner struct {
 type datapathNatSummary struct {
 	_     structs.HostLayout
 	Loads [1024]struct {
-		_           structs.HostLayout
-		Established int32
-		Opened      uint32
-		Service     uint64
-		Waiting     [8]int32
-		Pad         [16]uint8
+		_            structs.HostLayout
+		Established  int32
+		Opened       uint32
+		Service      uint64
+		Waiting      [8]int32
+		NotesClients uint32
+		Pad          [12]uint8
 	}
 	Ports      [65536]uint8
 	Entries    int32
@@ -175,6 +176,12 @@ type datapathPeer struct {
 	NoRelay  uint32
 	Pad      uint32
 	Name     [64]uint8
+}
+
+type datapathProvenClient struct {
+	_         structs.HostLayout
+	Addr      datapathAddr
+	LoadIndex uint32
 }
 
 type datapathRouter struct {
@@ -237,6 +244,7 @@ const (
 	datapathMapNextSampleAt   = "next_sample_at"
 	datapathMapPeerFrontends  = "peer_frontends"
 	datapathMapPeers          = "peers"
+	datapathMapProvenClients  = "proven_clients"
 	datapathMapRouterState    = "router_state"
 	datapathMapSampledConns   = "sampled_conns"
 	datapathMapSamples        = "samples"
@@ -335,6 +343,7 @@ type datapathMapSpecs struct {
 	NextSampleAt   *ebpf.MapSpec `ebpf:"next_sample_at"`
 	PeerFrontends  *ebpf.MapSpec `ebpf:"peer_frontends"`
 	Peers          *ebpf.MapSpec `ebpf:"peers"`
+	ProvenClients  *ebpf.MapSpec `ebpf:"proven_clients"`
 	RouterState    *ebpf.MapSpec `ebpf:"router_state"`
 	SampledConns   *ebpf.MapSpec `ebpf:"sampled_conns"`
 	Samples        *ebpf.MapSpec `ebpf:"samples"`
@@ -399,6 +408,7 @@ type datapathMaps struct {
 	NextSampleAt   *ebpf.Map `ebpf:"next_sample_at"`
 	PeerFrontends  *ebpf.Map `ebpf:"peer_frontends"`
 	Peers          *ebpf.Map `ebpf:"peers"`
+	ProvenClients  *ebpf.Map `ebpf:"proven_clients"`
 	RouterState    *ebpf.Map `ebpf:"router_state"`
 	SampledConns   *ebpf.Map `ebpf:"sampled_conns"`
 	Samples        *ebpf.Map `ebpf:"samples"`
@@ -427,6 +437,7 @@ func (m *datapathMaps) Close() error {
 		m.NextSampleAt,
 		m.PeerFrontends,
 		m.Peers,
+		m.ProvenClients,
 		m.RouterState,
 		m.SampledConns,
 		m.Samples,

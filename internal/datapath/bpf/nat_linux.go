@@ -166,6 +166,16 @@ func (t *natTable) loadIndex(service string) uint32 {
 	return chosen
 }
 
+// serviceAt returns the name of the service that has an index in the summary's loads, or "" if that is no longer known.
+func (t *natTable) serviceAt(index uint32) string {
+	for service, has := range t.loads {
+		if has == index && index != 0 {
+			return service
+		}
+	}
+	return ""
+}
+
 // add records a flow that the programs have not seen begin, unless its tuple is taken.
 func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
 	t.summary.Ports[inner.FrontendPort] = 1

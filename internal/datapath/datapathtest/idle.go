@@ -42,6 +42,7 @@ func (idle) Heartbeat()                                                {}
 func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error      { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                      { return s, nil }
 func (idle) Sockets(string) (s flowcount.SocketCounts)                 { return s }
+func (idle) TakeProvenClients() map[string][]netip.Addr                { return nil }
 func (idle) Samples() []evidence.Sample                                { return nil }
 func (idle) SocketStates([]dpr.FlowKey, []flowstate.SocketState) error { return nil }
 func (idle) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error)   { return nil, nil }

@@ -19,25 +19,35 @@ import (
 const (
 	guardTable = "carom_guard"
 	// The guard ends for a port when the port's element of one of these sets expires.
-	setGuardedTCP = "tcp_ports"
-	setGuardedUDP = "udp_ports"
+	setGuardedTCP        = "tcp_ports"
+	setGuardedUDP        = "udp_ports"
+	setGuardedPersistent = "persistent_ports"
 )
 
 var bothFamilies = &family{id: unix.NFPROTO_INET}
 
-// InstallGuard drops the resets that leave the calling thread's network namespace from some TCP ports, and the datagrams
-// that arrive for some UDP ports. That lasts until RemoveGuard is called or limit has passed, and for datagrams 15 s at
-// most. It replaces an earlier guard.
-func InstallGuard(tcpPorts, udpPorts []uint16, limit time.Duration) error {
+// GuardedPorts are the ports of a host's services.
+type GuardedPorts struct {
+	TCP, UDP []uint16
+	// Persistent are those of TCP whose clients may be bound to a peer.
+	Persistent []uint16
+}
+
+// InstallGuard drops the resets that leave the calling thread's network namespace from the TCP ports. It also holds the
+// new flows that a peer may have a session for: it drops the datagrams for the UDP ports, and the SYNs for the persistent
+// ones. That lasts until RemoveGuard is called or limit has passed, and the hold for 15 s at most. It replaces an earlier
+// guard.
+func InstallGuard(ports GuardedPorts, limit time.Duration) error {
 	var x transaction
 	t := x.table(bothFamilies, guardTable)
 	t.remove()
 	t.create()
-	t.addGuardedPorts(setGuardedTCP, tcpPorts, limit)
-	t.addGuardedPorts(setGuardedUDP, udpPorts, min(limit, choice.MaxDatagramHold))
+	t.addGuardedPorts(setGuardedTCP, ports.TCP, limit)
+	t.addGuardedPorts(setGuardedUDP, ports.UDP, min(limit, choice.MaxHold))
+	t.addGuardedPorts(setGuardedPersistent, ports.Persistent, min(limit, choice.MaxHold))
 	t.suppressResets()
-	if len(udpPorts) > 0 {
-		t.holdDatagrams()
+	if len(ports.UDP) > 0 || len(ports.Persistent) > 0 {
+		t.holdNewFlows()
 	}
 
 	nft, err := dial(unix.NETLINK_NETFILTER)
@@ -46,7 +56,7 @@ func InstallGuard(tcpPorts, udpPorts []uint16, limit time.Duration) error {
 		err = x.commit(nft)
 	}
 	if err != nil {
-		return fmt.Errorf("nftables (needs the module nf_tables, and for UDP nft_fib_inet): %w%s", err, remedy(err, "CAP_NET_ADMIN"))
+		return fmt.Errorf("nftables (needs the module nf_tables, and for UDP and persistence nft_fib_inet): %w%s", err, remedy(err, "CAP_NET_ADMIN"))
 	}
 	return nil
 }
@@ -71,8 +81,8 @@ func (t *table) suppressResets() {
 	t.addRule(chain, hasAnyFlag(header.RST), in(transport(srcPortOffset, 2), setGuardedTCP), leavesHost, isNotFromRouter, drop)
 }
 
-// holdDatagrams keeps this host's servers from answering the sessions of its peers, and its kernel from refusing them.
-func (t *table) holdDatagrams() {
+// holdNewFlows keeps this host's servers from answering the sessions of its peers, and its kernel from refusing them.
+func (t *table) holdNewFlows() {
 	const chain = "prerouting"
 	t.addHook(chain, unix.NF_INET_PRE_ROUTING, earlyPriority-1)
 	t.addRule(chain, markIs(markDeliver), accept) // Without its canaries, a router in user space gets no packets.
@@ -81,15 +91,22 @@ func (t *table) holdDatagrams() {
 	addrType := match{&expr.Fib{Register: register, FlagDADDR: true, ResultADDRTYPE: true}}
 	isForThisHost := is(addrType, native.AppendUint32(nil, unix.RTN_LOCAL)...)
 	t.addRule(chain, isUDP, in(transport(dstPortOffset, 2), setGuardedUDP), isFromOutside, isForThisHost, drop)
+	t.addRule(chain, isSYN, in(transport(dstPortOffset, 2), setGuardedPersistent), isFromOutside, isForThisHost, drop)
 }
 
-// HasGuard reports whether the calling thread's network namespace has a guard, which may have expired.
-func HasGuard() (has bool) {
-	_ = withNetlink(func(nft, _ *conn) error { // A kernel that cannot be asked has none.
-		has = findGuard(nft) == nil
+// GuardHoldsUntil returns until when a guard holds new flows in the calling thread's network namespace. It is zero if
+// none does.
+func GuardHoldsUntil() (until time.Time) {
+	_ = withNetlink(func(nft, _ *conn) error { // A kernel that cannot be asked has no guard.
+		for _, set := range []string{setGuardedUDP, setGuardedPersistent} {
+			err := bothFamilies.listElementsIn(nft, guardTable, set, func(_, attrs []byte) { until = time.Now().Add(timeLeft(attrs)) })
+			if err != nil {
+				return err
+			}
+		}
 		return nil
 	})
-	return has
+	return until
 }
 
 func findGuard(nft *conn) error {
@@ -98,6 +115,11 @@ func findGuard(nft *conn) error {
 
 // RemoveGuard undoes InstallGuard. Without a guard it does nothing.
 func RemoveGuard() error { return changeGuard((*table).remove) }
+
+// ReleaseSYNs is RemoveGuard for the SYNs of persistent services alone.
+func ReleaseSYNs() error {
+	return changeGuard(func(t *table) { t.flushSet(setGuardedPersistent) })
+}
 
 // ReleaseDatagrams is RemoveGuard for UDP alone.
 func ReleaseDatagrams() error {

@@ -124,7 +124,12 @@ func getNftAttr(c *conn, request uint16, object []byte, attribute uint16) (value
 
 // listElements calls each with the key and all attributes of each element of a set.
 func (f *family) listElements(c *conn, set string, each func(key, attrs []byte)) error {
-	list, err := c.dump(nftKind(unix.NFT_MSG_GETSETELEM), f.tableHeader(tableName), stringAttr(unix.NFTA_SET_ELEM_LIST_SET, set))
+	return f.listElementsIn(c, tableName, set, each)
+}
+
+// listElementsIn is listElements for any table.
+func (f *family) listElementsIn(c *conn, table, set string, each func(key, attrs []byte)) error {
+	list, err := c.dump(nftKind(unix.NFT_MSG_GETSETELEM), f.tableHeader(table), stringAttr(unix.NFTA_SET_ELEM_LIST_SET, set))
 	for _, body := range list {
 		for _, e := range parseAttrs(findAttr(body[nftHeaderLen:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
 			each(findAttr(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), e)

@@ -27,6 +27,7 @@ type ServiceConfig struct {
 	Strict       bool
 	Backup       []string
 	Persistence  time.Duration
+	QUIC         bool
 	Direct       []netip.Prefix
 	BalancePeers bool
 }

@@ -49,6 +49,7 @@ func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibilit
 			Unreachable: isUnreachable(f.Cluster.Peer(listed.ID)),
 			Backup:      s.backupPlace(listed.ID),
 			Strict:      s.Strict,
+			Persistent:  s.Persistence > 0,
 			Check:       reportedCheck(report),
 			Ejection:    eligibility.Ejection(report.ConnStats.Ejection),
 			Stats:       eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes},

@@ -74,16 +74,20 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	o.Constraints.PeersAreDirect = !s.BalancePeers
 	o.Constraints.RelayedClients = f.findGuestNetworks(s)
 	prospects := outages.Evaluate(hosts, verdicts, now)
-	needsCandidates := s.Persistence > 0 || s.Strict || len(s.Backup) > 0
+	o.Constraints.Persistence = s.Persistence
+	o.Constraints.QUIC = s.QUIC
+	needsCandidates := s.bindsClients() || s.Strict || len(s.Backup) > 0
 	if needsCandidates {
-		o.Constraints.Persistence = s.Persistence
 		f.addCandidates(&o, hosts, prospects)
 	}
 	o.findEligiblePeer(hosts)
-	wouldRedirect := !f.NoRedirects && eligibility.MustRedirect(hosts, verdicts, prospects, s.Persistence > 0)
+	wouldRedirect := !f.NoRedirects && eligibility.MustRedirect(hosts, verdicts, prospects, s.bindsClients())
 	o.NeedsRouter = wouldRedirect || o.Constraints.LocalExcluded
 	return o
 }
+
+// bindsClients reports whether the service's new flows follow the earlier ones of their clients.
+func (s *ServiceConfig) bindsClients() bool { return s.Persistence > 0 || s.QUIC }
 
 func (o *Outcome) findEligiblePeer(hosts []eligibility.Host) {
 	for i := range o.Verdicts {
@@ -97,7 +101,12 @@ func (o *Outcome) findEligiblePeer(hosts []eligibility.Host) {
 // addCandidates adds the constraints that persistence, backups and refusals need.
 func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, verdicts []eligibility.PersistenceVerdict) {
 	for i, verdict := range verdicts {
-		c := choice.Candidate{Hash: uint32(reports.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
+		c := choice.Candidate{
+			Hash:     uint32(reports.HashHost(hosts[i].ID)),
+			Usable:   verdict.Usable,
+			Awaited:  verdict.ReturnsSoon,
+			IsCutOff: verdict.IsCutOff,
+		}
 		switch {
 		case hosts[i].Local:
 			o.Constraints.LocalExcluded = o.Verdicts[i].NoFallback
@@ -162,7 +171,7 @@ func (o *Outcome) applyEjections(s *ServiceConfig, snap *lb.Snapshot, avoidances
 		h := &snap.Hosts[i]
 		a := &avoidances[i]
 		o.Constraints.Ejections = append(o.Constraints.Ejections, a.Ejections...)
-		hasMovableFlows := s.Proto == dpr.UDP && s.Persistence == 0 // a bound client's flow would only return
+		hasMovableFlows := s.Proto == dpr.UDP && !s.bindsClients() // a bound client's flow would only return
 		if hasMovableFlows && a.ReleasesUnreplied {
 			o.ReleasesUnreplied[i] = true
 		}

@@ -13,9 +13,10 @@ import (
 // the latest.
 const MaxRestartTime = 6 * time.Second
 
-// MaxDatagramHold is how long a host holds the datagrams of unknown flows while a peer may have their sessions. It counts
-// from the entry host's boot or failure. Nothing tells them from the datagrams of new clients, so those wait, too.
-const MaxDatagramHold = 15 * time.Second
+// MaxHold is how long a host holds new flows while a peer may have their clients' sessions: those of UDP, and those of
+// a persistent service. It counts from the entry host's boot or failure. Nothing tells these clients from new ones, so
+// those wait, too.
+const MaxHold = 15 * time.Second
 
 // Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
 // away from whole hosts.
@@ -46,15 +47,21 @@ type Constraints struct {
 	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
-	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
+	// Persistence is how long a client stays bound to its host after its last flow, on all hosts; 0 for not at all.
 	Persistence time.Duration
-	// QUIC says that a new UDP flow may continue the connection of another flow. It needs Persistence.
+	// QUIC says that a new UDP flow may continue the connection of another flow. Such a service binds its clients even
+	// without Persistence, but then only on their entry host; see BindingTime.
 	QUIC bool
 	// TemplatesOf names a persistent TCP service whose templates a QUIC service uses in place of its own, or is empty.
 	TemplatesOf string
-	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
-	TemplatesUnsynced bool
-	// Hosts are those of the snapshot, and those that have just left it. Only LocalExcluded and Persistence need them.
+	// LacksTemplates says that peers or a file may have templates that this host has yet to get. AwaitsTemplates adds
+	// that these are about to come, which they are not while this host hears no peer.
+	LacksTemplates, AwaitsTemplates bool
+	// IgnoresTemplates says that this host is to redirect nothing, not even the clients that are bound to a peer.
+	IgnoresTemplates bool
+	// Joining says that this host may not have heard of all its peers yet.
+	Joining bool
+	// Hosts are those of the snapshot, and those that have just left it. Only LocalExcluded and templates need them.
 	Hosts []Candidate
 }
 

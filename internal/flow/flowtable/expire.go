@@ -1,6 +1,9 @@
 package flowtable
 
-import "iter"
+import (
+	"iter"
+	"math"
+)
 
 // expireBatch is how many entries Expire removes under one lock: a packet that waits for
 // the lock waits tens of microseconds at worst.
@@ -109,6 +112,41 @@ func (t *Table) All() iter.Seq[Entry] {
 			}
 		}
 	}
+}
+
+// Page returns copies of at most limit entries, so that a caller can walk the table in several steps. The first page is
+// at 0, and next says where the following one is. After the last page, next is 0. Entries are seen as by All.
+func (t *Table) Page(at uint64, limit int) (entries []Entry, next uint64) {
+	const shardShift = 32
+	entries = make([]Entry, min(limit, t.Len()+1))
+	pos := int(at & math.MaxInt32)
+	filled := 0
+	for shard := at >> shardShift; shard < uint64(len(t.shards)); shard++ {
+		for pos >= 0 {
+			var n int
+			n, pos = t.shards[shard].copy(entries[filled:], pos)
+			filled += n
+			if filled == len(entries) && pos >= 0 {
+				return entries, shard<<shardShift | uint64(pos)
+			}
+		}
+		pos = 0
+	}
+	return entries[:filled], 0
+}
+
+// TouchedSince returns copies of the entries of a class that were touched at a time or later. It looks at no others.
+func (t *Table) TouchedSince(class Class, since uint32) (entries []Entry) {
+	for i := range t.shards {
+		s := &t.shards[i]
+		s.mu.Lock()
+		end := s.ring(class)
+		for at := s.entries[end].prev; at != end && int32(s.entries[at].Touched()-since) >= 0; at = s.entries[at].prev {
+			entries = append(entries, s.entries[at].copy())
+		}
+		s.mu.Unlock()
+	}
+	return entries
 }
 
 // copy fills chunk with entries, starting at the shard's position pos. It returns their

@@ -2,6 +2,7 @@ package memnet
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"net/netip"
@@ -19,21 +20,27 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A clientGroup is clients with addresses of their own, who all dial the first machine of a testbed.
+// A clientGroup is clients with addresses of their own, who dial another machine each time, as they do behind
+// round-robin DNS.
 type clientGroup struct {
 	*testbed
 	t     *testing.T
 	stack *netstack.Host
 	addrs []netip.Addr
+	// dialled are the machines that the DNS lists, and visits counts how often the clients have looked them up.
+	dialled []*machine
+	visits  int
 }
 
 // withClients runs a test with three machines, whose service is changed by a function.
 func withClients(t *testing.T, edit func(*machine, *node.Service), test func(*clientGroup)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &clientGroup{testbed: newTestbed(t, 3), t: t}
+		c.dialled = c.machines
 		c.configure = func(m *machine, cfg *node.Config) { edit(m, &cfg.Services[0]) }
 		for i := range 30 {
 			c.addrs = append(c.addrs, netip.AddrFrom4([4]byte{198, 18, 3, byte(i + 1)}))
@@ -60,10 +67,12 @@ func (c *clientGroup) connect() (hosts string, closeAll func()) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*dialFor)
 	defer cancel()
 	var dialling sync.WaitGroup
+	c.visits++
 	for i, a := range c.addrs {
+		entry := c.dialled[(i+c.visits)%len(c.dialled)]
 		dialling.Go(func() {
 			names[i] = '-'
-			conn, err := c.stack.Dial(ctx, netip.AddrPortFrom(a, 0), netip.AddrPortFrom(c.machines[0].frontend, 80))
+			conn, err := c.stack.Dial(ctx, netip.AddrPortFrom(a, 0), netip.AddrPortFrom(entry.frontend, 80))
 			if err != nil {
 				return
 			}
@@ -107,8 +116,107 @@ func (c *clientGroup) expectSpread(hosts, when string) {
 	}
 }
 
+// persistFor gives the service a policy that does not choose the same host again, so that only bindings keep the clients.
 func persistFor(d time.Duration) func(*machine, *node.Service) {
-	return func(_ *machine, s *node.Service) { s.Persistence = d }
+	return func(_ *machine, s *node.Service) {
+		s.Persistence = d
+		s.Policy = policies.Random{}
+	}
+}
+
+// shareTime is how long the hosts may take to tell each other of a new client.
+const shareTime = time.Second
+
+// arrive is the clients' first visit. It returns when all hosts should know them.
+func (c *clientGroup) arrive() string {
+	first := c.visit()
+	c.expectSpread(first, "at first")
+	time.Sleep(shareTime)
+	return first
+}
+
+// reconfigure changes the service on all machines.
+func (c *clientGroup) reconfigure(edit func(*node.Service)) {
+	for _, m := range c.machines {
+		cfg := m.config()
+		edit(&cfg.Services[0])
+		must(m.node.Reconfigure(cfg))
+	}
+}
+
+func (m *machine) countBoundClients() (n int) {
+	for _, s := range m.node.Status().Services {
+		n += s.BoundClients
+	}
+	return n
+}
+
+func TestHostsAgreeBeforeTheyHaveTalked(t *testing.T) {
+	withClients(t, func(_ *machine, s *node.Service) { s.Persistence = time.Hour; s.Policy = nil }, func(c *clientGroup) {
+		first := c.visit()
+		c.expectSpread(first, "at first")
+		c.expect(first, c.visit(), "at the next address")
+		c.expect(first, c.visit(), "at the last address")
+	})
+}
+
+func TestDryRunRedirectsNoBoundClient(t *testing.T) {
+	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
+		c.arrive()
+		c.reconfigure(func(s *node.Service) { s.Policy = policies.Stay{} })
+		var last string
+		for range 3 {
+			last = c.visit()
+			c.expect("((abc){10}|(bca){10}|(cab){10})", last, "in the dry run")
+			time.Sleep(shareTime)
+		}
+		c.reconfigure(func(*node.Service) {})
+		c.expect(last, c.visit(), "after the dry run")
+	})
+}
+
+func TestDrainKeepsBoundClients(t *testing.T) {
+	const persistence = 8 * time.Second
+	withClients(t, persistFor(persistence), func(c *clientGroup) {
+		first := c.arrive()
+		drained := c.machines[2]
+		drained.node.Drain(node.StopServing)
+		for range 3 {
+			time.Sleep(persistence / 2)
+			c.expect(first, c.visit(), "while c drains")
+		}
+		c.expect(fmt.Sprint(strings.Count(first, "c")), fmt.Sprint(drained.countBoundClients()), "by c's count")
+		time.Sleep(persistence * 3 / 2)
+		c.expect("0", fmt.Sprint(drained.countBoundClients()), "when they have been away, by c's count")
+		c.expect("[ab]+", c.visit(), "when they come back")
+	})
+}
+
+func TestSomeDrainsMoveBoundClients(t *testing.T) {
+	for name, drain := range map[string]node.Drain{
+		"force": node.StopServing | node.MoveBoundClients,
+		"keep":  node.StopServing | node.StopRedirecting,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withClients(t, persistFor(time.Hour), func(c *clientGroup) {
+				first := c.arrive()
+				c.machines[2].node.Drain(drain)
+				time.Sleep(time.Second / 10)
+				c.expect("0", fmt.Sprint(c.machines[2].countBoundClients()), "by c's count")
+				c.dialled = c.machines[:2]
+				second := c.visit()
+				c.expect(strings.ReplaceAll(first, "c", "[ab]"), second, "while c drains")
+				c.expect(second, c.visit(), "at the other address")
+
+				c.dialled = c.machines[2:]
+				atDrained := map[string]string{"force": second, "keep": "c+"}[name]
+				c.expect(atDrained, c.visit(), "at c's own address")
+				c.machines[2].node.Drain(0)
+				time.Sleep(shareTime)
+				c.expect(second, c.visit(), "after the drain")
+			})
+		})
+	}
 }
 
 func TestPersistenceLastsWhileOpenAndAfterwards(t *testing.T) {
@@ -134,18 +242,16 @@ func TestNewPersistenceBindsOpenConnections(t *testing.T) {
 		first, closeAll := c.connect()
 		defer closeAll()
 		time.Sleep(3 * time.Second) // until the sockets have confirmed them
-		cfg := c.machines[0].config()
-		cfg.Services[0].Persistence = time.Hour
-		must(c.machines[0].node.Reconfigure(cfg))
-		time.Sleep(time.Second)
+		c.reconfigure(func(s *node.Service) { s.Persistence = time.Hour })
+		time.Sleep(2 * shareTime)
 		c.expect(first, c.visit(), "after Reconfigure")
 	})
 }
 
 func TestPersistenceSurvivesRestarts(t *testing.T) {
 	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
-		first := c.visit()
-		c.expectSpread(first, "at first")
+		first := c.arrive()
+		c.dialled = c.machines[:1] // In memory, a host without a router serves whoever dials it.
 		for _, m := range c.machines[1:] {
 			m.stopRouter()
 			var visiting sync.WaitGroup
@@ -159,6 +265,7 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 		c.machines[0].startRouter()
 		c.visit() // too early for some
 		time.Sleep(3 * time.Second)
+		c.dialled = c.machines
 		c.expect(first, c.visit(), "after the entry host's restart")
 
 		_, closeAll := c.connect()
@@ -180,8 +287,7 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 			cfg.PersistenceFile = filepath.Join(dir, m.name())
 		}
 		c.restartAll(0)
-		first := c.visit()
-		c.expectSpread(first, "at first")
+		first := c.arrive()
 		for early := time.Duration(0); early < 1500*time.Millisecond; early += 300 * time.Millisecond {
 			time.Sleep(30 * time.Second) // until no flow is left to restore
 			c.replaceRouters(0)
@@ -212,9 +318,7 @@ func (c *clientGroup) replaceRouters(pause time.Duration) {
 func TestPersistenceSurvivesTakeover(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
 	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
-		first := c.visit()
-		c.expectSpread(first, "at first")
-		time.Sleep(time.Second)
+		first := c.arrive()
 		c.machines[0].powerOff()
 		time.Sleep(5 * time.Second)
 		second := c.visit()
@@ -249,15 +353,12 @@ func TestPersistenceYields(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
 	var checks failingChecks
 	withClients(t, func(m *machine, s *node.Service) { s.Persistence = time.Hour; checks.add(m, s) }, func(c *clientGroup) {
-		first := c.visit()
-		c.expectSpread(first, "at first")
+		first := c.arrive()
 		checks.fail("b")
 		second := c.visit()
 		c.expect(strings.ReplaceAll(first, "b", "[ac]"), second, "while b is unhealthy")
 		checks.fail("")
-		c.machines[2].node.Drain(node.StopServing)
-		time.Sleep(time.Second / 10)
-		c.expect(strings.ReplaceAll(second, "c", "[ab]"), c.visit(), "while c drains")
+		c.expect(second, c.visit(), "when b is healthy again")
 	})
 }
 
@@ -268,6 +369,7 @@ func TestBackupHostsAndRefusal(t *testing.T) {
 		s.Backup, s.RefuseIfNoneHealthy = []string{"c", "a"}, true
 		checks.add(m, s)
 	}, func(c *clientGroup) {
+		c.dialled = c.machines[:1]
 		for _, step := range [][2]string{{"", "b+"}, {"b", "c+"}, {"bc", "a+"}, {"abc", "-+"}, {"a", "b+"}} {
 			checks.fail(step[0])
 			c.expect(step[1], c.visit(), "with the checks of "+step[0]+" failing")

@@ -98,7 +98,8 @@ struct load {
 	__u32 opened;      /* how many there have been */
 	__u64 service;     /* a hash of its name, for the router's process; 0 if this entry is free */
 	__s32 waiting[WAITING_SLOTS]; /* connections, by their waiting_since */
-	__u8 pad[16];
+	__u32 notes_clients; /* not 0 if the service is persistent; see clients.h */
+	__u8 pad[12];
 };
 
 struct nat_summary {

@@ -1,0 +1,82 @@
+package persist
+
+import (
+	"encoding/binary"
+	"iter"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+)
+
+// A batch has templates in a call or in the file, as records by service. In JSON alone they would take twice the room,
+// and many times as long to read.
+//
+// A record has these fields, in network byte order:
+//
+//	1 byte          the length of the client's address
+//	4 or 16 bytes   that address
+//	4 bytes         the host
+//	4 bytes         the version
+//	4 bytes         the idle time in milliseconds, with a sign
+type batch map[string][]byte
+
+// maxBatch is how many templates a call carries. That is 1.3 MB with IPv6.
+const maxBatch = 1 << 15
+
+// fixedLen is the length of the fields after a record's address.
+const fixedLen = 12
+
+func (b batch) add(service string, t *choice.Template) {
+	records := append(b[service], byte(t.Client.BitLen()/8))
+	records, _ = t.Client.AppendBinary(records) // It never fails.
+	records = binary.BigEndian.AppendUint32(records, t.Host)
+	records = binary.BigEndian.AppendUint32(records, t.Version)
+	b[service] = binary.BigEndian.AppendUint32(records, uint32(t.Idle.Milliseconds()))
+}
+
+// encode puts all templates into one batch.
+func encode(templates iter.Seq2[string, choice.Template]) batch {
+	b := make(batch)
+	for service, t := range templates {
+		b.add(service, &t)
+	}
+	return b
+}
+
+// encodeForCalls puts templates into as many batches as they need.
+func encodeForCalls(templates iter.Seq2[string, choice.Template]) (batches []batch) {
+	count := 0
+	for service, t := range templates {
+		if count%maxBatch == 0 {
+			batches = append(batches, make(batch))
+		}
+		batches[len(batches)-1].add(service, &t)
+		count++
+	}
+	return batches
+}
+
+// decode iterates over the templates of one service, up to the first invalid record. age is added to their idle times.
+func decode(records []byte, age time.Duration) iter.Seq[choice.Template] {
+	return func(yield func(choice.Template) bool) {
+		for rest := records; len(rest) > 0; {
+			addrEnd := 1 + int(rest[0])
+			if len(rest) < addrEnd+fixedLen {
+				return
+			}
+			client, isValid := netip.AddrFromSlice(rest[1:addrEnd])
+			fixed := rest[addrEnd:]
+			t := choice.Template{
+				Client:  client,
+				Host:    binary.BigEndian.Uint32(fixed),
+				Version: binary.BigEndian.Uint32(fixed[4:]),
+				Idle:    time.Duration(int32(binary.BigEndian.Uint32(fixed[8:])))*time.Millisecond + age,
+			}
+			if !isValid || !yield(t) {
+				return
+			}
+			rest = fixed[fixedLen:]
+		}
+	}
+}

@@ -1,0 +1,177 @@
+package persist
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A router that starts lacks the cluster's templates, and so does one whose service has just become persistent. It asks
+// one peer after another, and stops at the first that has them all. If none has, as when all routers start together, it
+// has all that there are once it has asked everybody.
+
+const (
+	// pageTimeout is how long a peer may take for one page, apart from its travel time.
+	pageTimeout = 2 * time.Second
+	// retryPause is the pause after a peer has failed to respond. It may not have heard of this router yet.
+	retryPause = 100 * time.Millisecond
+)
+
+// A fetch says how far this host has come in getting the templates of one service.
+type fetch struct {
+	isComplete bool
+	asked      []string // the peers that have given what they had
+}
+
+// awaits reports whether a peer may have templates that the fetch has yet to get.
+func (f *fetch) awaits(p *cluster.Peer) bool { return !f.isComplete && !slices.Contains(f.asked, p.ID) }
+
+// awaitsAnybody reports whether a peer may have templates that the fetch has yet to get, even one that is still unknown.
+func (f *fetch) awaitsAnybody(s *State) bool {
+	mayLackPeers := s.Joining || len(s.Cluster.Verifying) > 0
+	if mayLackPeers && !f.isComplete {
+		return true
+	}
+	return slices.ContainsFunc(s.listPeers(), f.awaits)
+}
+
+// A page is a part of a host's templates.
+type page struct {
+	Templates batch `json:"templates"`
+	// Next is the request for the following page. It is 0 in the last one.
+	Next uint64 `json:"next"`
+	// Complete names the services of which the host has all templates.
+	Complete []string `json:"complete"`
+}
+
+// Lacks reports whether the file or a peer may have templates of a service that the engine has yet to get. areComing adds
+// that they are worth waiting for. They are not while this host hears no peer.
+func (k *Keeper) Lacks(service string) (lacks, areComing bool) {
+	s := k.state.Load()
+	_, isKnown := s.BindingTimes[service]
+	if !isKnown || s.Joining || !k.hasReadFile.Load() {
+		return true, true
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	f := k.fetches[service]
+	if f == nil || f.isComplete {
+		return false, false
+	}
+	return true, f.awaitsAnybody(s)
+}
+
+// Changed is signalled when the Keeper has got templates, so that the result of Lacks may have changed.
+func (k *Keeper) Changed() <-chan struct{} { return k.changed }
+
+// updateFetches makes the fetches match a state, and reports whether one of them is not complete.
+func (k *Keeper) updateFetches(s *State) (isIncomplete bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	maps.DeleteFunc(k.fetches, func(service string, _ *fetch) bool { return !s.isShared(service) })
+	for _, service := range s.Shared {
+		f := k.fetches[service]
+		if f == nil {
+			f = new(fetch)
+			k.fetches[service] = f
+		}
+		// A host that is alone may only have a late link, so it asks the first peer that it hears.
+		if !f.isComplete && len(f.asked) > 0 && !f.awaitsAnybody(s) {
+			f.isComplete = true
+		}
+		isIncomplete = isIncomplete || !f.isComplete
+	}
+	return isIncomplete
+}
+
+// runFetches fetches what this host lacks, until ctx is done.
+func (k *Keeper) runFetches(ctx context.Context) {
+	failures := make(map[string]int) // by peer
+	for {
+		peer, wanted := k.chooseSource(failures)
+		if peer == nil {
+			clear(failures)
+			select {
+			case <-k.mayFetch:
+				continue
+			case <-ctx.Done():
+				return
+			}
+		}
+
+		complete, err := k.fetchFrom(ctx, targetOf(peer))
+		if err != nil {
+			failures[peer.ID]++
+			if !cadence.Sleep(ctx, retryPause) {
+				return
+			}
+			continue
+		}
+		k.mu.Lock()
+		for service, f := range wanted {
+			f.asked = append(f.asked, peer.ID)
+			f.isComplete = f.isComplete || slices.Contains(complete, service)
+		}
+		k.mu.Unlock()
+		k.updateFetches(k.state.Load())
+		cadence.Signal(k.changed)
+	}
+}
+
+// chooseSource returns the peer to ask next, or nil, and the fetches that await it. Of those peers that have failed
+// least often, it takes the first.
+func (k *Keeper) chooseSource(failures map[string]int) (source *cluster.Peer, wanted map[string]*fetch) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	for _, p := range k.state.Load().listPeers() {
+		awaiting := maps.Clone(k.fetches)
+		maps.DeleteFunc(awaiting, func(_ string, f *fetch) bool { return !f.awaits(p) })
+		isBetter := source == nil || failures[p.ID] < failures[source.ID]
+		if len(awaiting) > 0 && isBetter {
+			source = p
+			wanted = awaiting
+		}
+	}
+	return source, wanted
+}
+
+// fetchFrom gives the engine all templates of a peer, and returns the services of which that peer had all.
+func (k *Keeper) fetchFrom(ctx context.Context, peer rpc.Target) (complete []string, _ error) {
+	for at := uint64(0); ; {
+		var p page
+		ctx, cancel := context.WithTimeout(ctx, pageTimeout+k.travelTime())
+		err := k.cfg.Call(ctx, peer, pathPage, at, &p)
+		cancel()
+		if err != nil {
+			return nil, err
+		}
+		k.mergeShared(p.Templates)
+		if at == 0 { // What the peer has got since then may belong on a page that has passed.
+			complete = p.Complete
+		}
+		if p.Next <= at {
+			return complete, nil
+		}
+		at = p.Next
+	}
+}
+
+// servePage responds to a peer that fetches this host's templates.
+func (k *Keeper) servePage(_ context.Context, _ string, at uint64) (p page, _ error) {
+	k.mu.Lock()
+	for service, f := range k.fetches {
+		if f.isComplete {
+			p.Complete = append(p.Complete, service)
+		}
+	}
+	k.mu.Unlock()
+	templates, next := k.engine.TemplatePage(at, maxBatch, time.Now())
+	p.Templates = encode(k.onlyShared(templates))
+	p.Next = next
+	return p, nil
+}
