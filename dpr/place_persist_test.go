@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
@@ -487,6 +488,22 @@ func TestBoundClientWaitsForASilentHost(t *testing.T) {
 			v.setStates(map[string]string{"h2": tt.state})
 		}
 		require.Equal(t, tt.leavesAt, leftAt, name)
+	}
+}
+
+// Enough such clients would make all of the peer's replies take the tunnel for ten minutes.
+func TestWaitForARouterIsNotHeldAgainstThePath(t *testing.T) {
+	for state, wantsRelayed := range map[string]int{"": 1, "awaited": 0} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.setStates(nil)
+		v.bindTo("h2")
+		require.Equal(t, "h2", v.dial())
+		v.setStates(map[string]string{"h2": state})
+		v.advance(time.Second)
+		v.fromNetwork(dprtest.TCP(v.from, v.to, dprtest.Options{Flags: syn, Seq: uint32(v.from.Port())}))
+		v.complete("h2", false)
+		tally := v.TakeTallies()[evidence.PathKey{Host: "h2", Service: "web", Frontend: vip.Addr()}]
+		require.Equal(t, evidence.Tally{Sent: 1, Settled: 1, Relayed: wantsRelayed}, tally, state)
 	}
 }
 
