@@ -90,10 +90,6 @@ services:
     #check: http /healthz            # example
     # This host's capacity for the service. 0 means no new connections.
     #weight: the weight below
-    # How many connections of the service this host can serve at the same time. carom does not
-    # enforce this number. After some days the router can forecast the load, and the log warns if
-    # the chance of exceeding the number within a day reaches 5 %.
-    #capacity: 10000                 # example; default: no warning
 
     # A second service, as an example: UDP, with a range of ports.
   - name: game
@@ -179,9 +175,10 @@ keys:
 # makes a stop end the redirected connections; with any folder they pause for up to 27 s. (restart)
 #pin: /sys/fs/bpf/carom
 
-# A folder for the load of each service in the last eight weeks, from which the router makes
-# forecasts. Without it, they start from nothing after each restart. (restart)
-#state: /var/lib/carom           # example; default: none
+# A folder for the load of each service in the last eight weeks. With it, the router learns the
+# daily and weekly rhythm, and after four days the page and the metrics show a forecast. That
+# gives the mean connections of each hour, and so misses short peaks. (restart)
+#state: /var/lib/carom           # example; default: no forecast
 
 # The address of the HTTP server, with metrics, health and the cluster's page; "" for none.
 # Without the link that "carom page" prints, it shows no addresses of clients and no output

@@ -29,7 +29,7 @@ func (r *replay) savePlot(file string) error {
 			actual = append(actual, plotter.XY{X: x, Y: v})
 		}
 		if f, ok := r.forecasts[i]; ok {
-			expected = append(expected, plotter.XY{X: x, Y: f.Mean})
+			expected = append(expected, plotter.XY{X: x, Y: f.Median})
 			upper = append(upper, plotter.XY{X: x, Y: f.Band95[1]})
 			lower = append(lower, plotter.XY{X: x, Y: f.Band95[0]})
 		}
@@ -127,7 +127,7 @@ func (r *replay) printChart(out io.Writer) {
 			for y := row(p.Band95[1]); y <= row(p.Band95[0]); y++ {
 				picture[y][x] = '.'
 			}
-			picture[row(p.Mean)][x] = '-'
+			picture[row(p.Median)][x] = '-'
 		}
 		if v := r.means[from+x]; !math.IsNaN(v) {
 			picture[row(v)][x] = 'o'

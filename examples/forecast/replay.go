@@ -153,7 +153,7 @@ func (r *replay) result() (out result) {
 			continue
 		}
 		n++
-		out.MAE.GP += math.Abs(p.Mean - v)
+		out.MAE.GP += math.Abs(p.Median - v)
 		out.MAE.HoltWinters += math.Abs(r.smoothed[i] - v)
 		out.Inside.In80 += inside(v, p.Band80)
 		out.Inside.In95 += inside(v, p.Band95)

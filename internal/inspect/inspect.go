@@ -72,7 +72,7 @@ type Inspector struct {
 type Extras struct {
 	// DNSName is the name that the doctor compares with the hosts by default.
 	DNSName string
-	// Forecast returns the forecast of a service.
+	// Forecast returns the forecast of a service. It is nil if the program makes no forecasts.
 	Forecast func(service string) Forecast
 	// SaveDrain keeps a drain for the next process.
 	SaveDrain func(status.Drain) error

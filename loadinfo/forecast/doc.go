@@ -9,7 +9,7 @@
 //	err = s.Add(at, value)                                 // for each observation
 //	m, err := forecast.Learn(ctx, s)                       // now and then, say weekly
 //	f, err := m.Fit(s)                                     // as often as you like
-//	p := f.At(tomorrow)                                    // p.Mean, p.Band80, p.Band95
+//	p := f.At(tomorrow)                                    // p.Median, p.Band80, p.Band95
 //
 // A forecast is the plain mean of two. One is a Gaussian process with daily and weekly
 // rhythms, and fluctuations of some hours to months, on a grid of cells (Wilson and
@@ -18,8 +18,11 @@
 // Processes, AISTATS 2021). The other is Holt-Winters exponential smoothing. Equal weights
 // usually beat estimated ones (Smith and Wallis, A Simple Explanation of the Forecast
 // Combination Puzzle, 2009). The widths of the bands come from forecasts of the last two
-// weeks, each made from what was known the day before. Time is the only input, so the package
-// leaves out the Kronecker structure by which KISS-GP handles several dimensions.
+// weeks, each made from what was known the day before.
+//
+// The package leaves out two parts of KISS-GP. Its kernel is fixed: the periods, and how fast each rhythm changes, are
+// constants, and [Learn] finds only how large each rhythm and the noise are. And time is the only input, so there is no
+// Kronecker structure for several dimensions.
 //
 // Use a Series in one goroutine at a time. Models and forecasts are immutable, and any
 // number of goroutines may use them. Nothing here reads the clock, starts goroutines or

@@ -33,7 +33,7 @@ func Example() {
 		log.Fatal(err)
 	}
 	for _, t := range []time.Time{at(hours + 12), at(hours + 24)} {
-		fmt.Printf("%s: about %.0f\n", t.Format("15:04"), 50*math.Round(f.At(t).Mean/50))
+		fmt.Printf("%s: about %.0f\n", t.Format("15:04"), 50*math.Round(f.At(t).Median/50))
 	}
 	// Output:
 	// 12:00: about 500

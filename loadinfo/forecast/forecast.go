@@ -22,10 +22,11 @@ type Forecast struct {
 }
 
 // A Prediction is about the mean load over a step of the series, in the unit of the
-// observations.
+// observations. It says nothing about peaks that are shorter than a step.
 type Prediction struct {
-	// Mean is the expected load.
-	Mean float64
+	// Median is the value that the load is as likely to exceed as to stay below. The expected value is somewhat
+	// higher, since a load can be farther above the median than below it.
+	Median float64
 	// Band80 and Band95 are the lower and upper bounds that contain the load with a probability of 80 % and 95 %.
 	Band80, Band95 [2]float64
 }
@@ -133,19 +134,7 @@ func (f *Forecast) At(t time.Time) Prediction {
 		half := f.model.bands[i] * deviation
 		return [2]float64{f.from(mean - half), f.from(mean + half)}
 	}
-	return Prediction{Mean: f.from(mean), Band80: band(0), Band95: band(1)}
-}
-
-// Reaches returns the first time after the series and before until at which the load is at
-// or above the level with at least the given probability, from 0 to 1. ok is false if there
-// is none.
-func (f *Forecast) Reaches(level, probability float64, until time.Time) (at time.Time, ok bool) {
-	for cell := f.end; f.time(cell).Before(until); cell++ {
-		if f.probAbove(cell, level) >= probability {
-			return f.time(cell), true
-		}
-	}
-	return time.Time{}, false
+	return Prediction{Median: f.from(mean), Band80: band(0), Band95: band(1)}
 }
 
 // PValue returns the probability, from 0 to 1, that the load at a time is at least as far from the prediction

@@ -93,9 +93,9 @@ func TestForecast(t *testing.T) {
 			sum, n := 0.0, 0.0
 			for at := 35*day + tt.step/2; at < 36*day; at += tt.step {
 				p := f.At(monday.Add(at))
-				require.True(t, 0 <= p.Band95[0] && p.Band95[0] <= p.Band80[0] && p.Band80[0] <= p.Mean, "%+v", p)
-				require.True(t, p.Mean <= p.Band80[1] && p.Band80[1] <= p.Band95[1] && p.Band95[1] < 1e12, "%+v", p)
-				sum, n = sum+math.Abs(p.Mean-tt.load(float64(at)/float64(day))), n+1
+				require.True(t, 0 <= p.Band95[0] && p.Band95[0] <= p.Band80[0] && p.Band80[0] <= p.Median, "%+v", p)
+				require.True(t, p.Median <= p.Band80[1] && p.Band80[1] <= p.Band95[1] && p.Band95[1] < 1e12, "%+v", p)
+				sum, n = sum+math.Abs(p.Median-tt.load(float64(at)/float64(day))), n+1
 			}
 			t.Logf("mean absolute error %.3g", sum/n)
 			require.Less(t, sum/n, tt.off)
@@ -121,13 +121,13 @@ func TestEmptyBeginning(t *testing.T) {
 		return f.At(monday.Add(10*day + 12*time.Hour))
 	}
 	p := bands(monday)
-	require.InDelta(t, 4, p.Mean, 0.4)
+	require.InDelta(t, 4, p.Median, 0.4)
 	require.Less(t, p.Band95[1], 6.0)
 	require.Equal(t, p, bands(monday.Add(-40*day)))
 }
 
-// The unit of a load does not matter, and PValue and Reaches agree with the bands.
-func TestPValueAndReaches(t *testing.T) {
+// The unit of a load does not matter, and PValue agrees with the bands.
+func TestPValue(t *testing.T) {
 	t.Parallel()
 	load := func(unit float64) func(float64) float64 {
 		rng := rand.New(rand.NewPCG(1, 2))
@@ -137,21 +137,12 @@ func TestPValueAndReaches(t *testing.T) {
 	f, g := learn(t, step, load(1)), learn(t, step, load(1e6))
 	noon := monday.Add(35*day + 12*time.Hour)
 	p := f.At(noon)
-	require.InEpsilon(t, p.Mean, g.At(noon).Mean/1e6, 1e-4)
+	require.InEpsilon(t, p.Median, g.At(noon).Median/1e6, 1e-4)
 
-	require.InDelta(t, 1, f.PValue(noon, p.Mean), 1e-6)
+	require.InDelta(t, 1, f.PValue(noon, p.Median), 1e-6)
 	require.InDelta(t, 0.2, f.PValue(noon, p.Band80[1]), 1e-3)
 	require.InDelta(t, 0.05, f.PValue(noon, p.Band95[0]), 1e-3)
 	require.Less(t, f.PValue(noon, 400), 1e-6)
-
-	at, ok := f.Reaches(130, 0.5, noon.Add(day))
-	require.True(t, ok)
-	require.WithinDuration(t, noon, at, 4*time.Hour)
-	early, ok := f.Reaches(130, 0.05, noon.Add(day))
-	require.True(t, ok)
-	require.False(t, early.After(at))
-	_, ok = f.Reaches(1000, 0.05, noon.Add(day))
-	require.False(t, ok)
 }
 
 func TestBadInput(t *testing.T) {

@@ -135,12 +135,10 @@ func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 	s := seriesOf(t, 6*time.Hour, 1, 9, 4, 2, 2, 8, 5, 3)
 	f, err := (&Model{kernel: webKernel()[3:4], variances: []float64{1, 1e-6}, bands: normalBands}).Fit(s)
 	require.NoError(t, err)
-	require.InEpsilon(t, 3, f.At(s.time(7)).Mean, 0.15)
+	require.InEpsilon(t, 3, f.At(s.time(7)).Median, 0.15)
 	process, _ := f.process(8)
-	require.InDelta(t, f.from((process+f.smoothed(8))/2), f.At(s.time(8)).Mean, 1e-9)
+	require.InDelta(t, f.from((process+f.smoothed(8))/2), f.At(s.time(8)).Median, 1e-9)
 	require.LessOrEqual(t, len(f.basis), len(f.weights), "a basis has no more vectors than dimensions")
-	_, ok := f.Reaches(1e30, 0, s.time(9))
-	require.True(t, ok, "anything has a chance of at least 0")
 }
 
 func TestCalibrationLooksOnlyADayAhead(t *testing.T) {

@@ -13,7 +13,6 @@ import (
 var reloadableFields = []string{
 	"Config", // The node checks its own settings.
 	"Policies",
-	"Capacity",
 
 	// These are no settings, but say how the file was read.
 	"doc",

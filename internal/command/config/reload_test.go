@@ -28,7 +28,6 @@ func TestReloadNamesTheKeyThatNeedsARestart(t *testing.T) {
 		next := read()
 		next.Peers = []string{"192.0.2.2"}
 		next.Policies["web"] = "random"
-		next.Capacity["web"] = 10
 		next.running = netip.MustParseAddr("192.0.2.1")
 		require.NoError(t, next.CheckReloadable(read()))
 
@@ -38,8 +37,8 @@ func TestReloadNamesTheKeyThatNeedsARestart(t *testing.T) {
 }
 
 func TestReloadRefusesASettingThatNobodyHasListed(t *testing.T) {
-	type future struct{ Capacity, Added, hidden int }
-	require.Empty(t, findFixedChange(future{}, future{Capacity: 1}))
+	type future struct{ Policies, Added, hidden int }
+	require.Empty(t, findFixedChange(future{}, future{Policies: 1}))
 	require.Equal(t, "added", findFixedChange(future{}, future{Added: 1}))
 	require.Equal(t, "hidden", findFixedChange(future{}, future{hidden: 1}))
 }

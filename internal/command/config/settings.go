@@ -35,8 +35,7 @@ type Settings struct {
 	HTTP      netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
 	HTTPNames []string          `key:"http_names"` // further names that its Host header may have
 	Socket    string            // path of the socket for commands
-	Capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
-	State     string            // folder for the load history; empty for none
+	State     string            // folder for the load history; empty: the router makes no forecasts
 	doc       *document
 
 	running    netip.Addr // the address of the router that reloads the file
@@ -124,7 +123,6 @@ func newSettings(file string) *Settings {
 	return &Settings{
 		Config:   node.Config{RequireRouter: true},
 		Policies: make(map[string]string),
-		Capacity: make(map[string]int),
 		doc:      &document{file: file},
 	}
 }
@@ -260,11 +258,8 @@ func (s *Settings) readService(f *section) {
 	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)
 	readCheck(f, &service)
-	capacity := 0
-	f.number("capacity", &capacity, 1, 1<<30)
 	f.rejectUnknown()
 	s.Services = append(s.Services, service)
-	s.Capacity[service.Name] = capacity
 	s.Policies[service.Name] = policy
 }
 

@@ -15,7 +15,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -30,23 +29,19 @@ const (
 	forecastHistory      = 8 * 7 * 24 * time.Hour
 	// forecastHours is the number of hours in a forecast. All must fit on a small screen.
 	forecastHours = 5
-	// The log warns when the probability of an overload within a day reaches fullChance.
-	fullChance = 0.05
 )
 
-var (
-	descExpected = metrics.NewDesc("expected_connections", "Forecast of the average number of connections in this hour: the mean, and the limits of the 80 % and 95 % bands.",
-		"service", "value")
-	descFull = metrics.NewDesc("capacity_reached_timestamp_seconds", "Time when the chance of exceeding this host's capacity reaches 5 %; absent if that is over a day away.", "service")
-)
+var descExpected = metrics.NewDesc("expected_connections",
+	"Forecast of this hour's mean number of connections: its median, and the limits of the 80 % and 95 % bands. Short peaks are higher.",
+	"service", "value")
 
-// A forecaster predicts the load of this host's services from their history.
+// A forecaster predicts the hourly means of the connections of this host's services, from their history. A mean
+// hides a peak of a few minutes, so the forecast cannot say whether a host will be overloaded.
 type forecaster struct {
-	folder string // where the past is stored; empty: only in memory
+	folder string // where the past is stored
 	log    *slog.Logger
 
 	mu       sync.Mutex
-	capacity map[string]int // in connections, by service
 	services map[string]*serviceForecast
 }
 
@@ -54,7 +49,7 @@ type forecaster struct {
 type serviceForecast struct {
 	// Only the goroutine of forecaster.run uses these fields.
 	series     *forecast.Series
-	file       string // empty for none
+	file       string // empty after an error
 	stepStart  time.Time
 	sum, count int // of the samples of this step
 	model      *forecast.Model
@@ -63,18 +58,10 @@ type serviceForecast struct {
 	// forecaster.mu guards these fields.
 	expected *forecast.Forecast // nil for the first days
 	hours    []inspect.Hour     // of the next hours
-	fullAt   time.Time          // when the capacity is reached; zero if not within a day
 }
 
-func newForecaster(s *config.Settings, log *slog.Logger) *forecaster {
-	return &forecaster{folder: s.State, log: log, capacity: s.Capacity, services: make(map[string]*serviceForecast)}
-}
-
-// setCapacities sets how many connections this host can serve, by service.
-func (fc *forecaster) setCapacities(capacity map[string]int) {
-	fc.mu.Lock()
-	defer fc.mu.Unlock()
-	fc.capacity = capacity
+func newForecaster(folder string, log *slog.Logger) *forecaster {
+	return &forecaster{folder: folder, log: log, services: make(map[string]*serviceForecast)}
 }
 
 // run follows the services until ctx is done.
@@ -169,9 +156,6 @@ func (fc *forecaster) loadHistory(service string, now time.Time) *serviceForecas
 		panic(err) // the constants above are valid
 	}
 	svc := &serviceForecast{series: series}
-	if fc.folder == "" {
-		return svc
-	}
 	svc.file = filepath.Join(fc.folder, url.PathEscape(service)+".load")
 	if err := os.MkdirAll(fc.folder, 0o755); err != nil {
 		fc.dropFileOnError(svc, err)
@@ -209,7 +193,7 @@ func (fc *forecaster) loadHistory(service string, now time.Time) *serviceForecas
 
 // updateForecasts updates the forecasts. Once a day it also trains their models, which takes seconds.
 func (fc *forecaster) updateForecasts(ctx context.Context, now time.Time) {
-	for name, svc := range fc.services { // only this goroutine changes the map
+	for _, svc := range fc.services { // only this goroutine changes the map
 		if now.Sub(svc.trained) >= 24*time.Hour {
 			if m, err := forecast.Learn(ctx, svc.series); err == nil { // otherwise there is too little data
 				svc.model = m
@@ -220,51 +204,37 @@ func (fc *forecaster) updateForecasts(ctx context.Context, now time.Time) {
 			continue
 		}
 		if f, err := svc.model.Fit(svc.series); err == nil {
-			fc.storeForecast(name, svc, f, now)
+			fc.storeForecast(svc, f, now)
 		}
 	}
 }
 
-// storeForecast stores a forecast, and warns if the service will reach its capacity.
-func (fc *forecaster) storeForecast(name string, svc *serviceForecast, f *forecast.Forecast, now time.Time) {
-	fc.mu.Lock()
-	defer fc.mu.Unlock()
-	before := svc.fullAt
-	capacity := fc.capacity[name]
-	svc.expected = f
-	svc.fullAt = time.Time{}
-	svc.hours = nil // a new slice, since others may still read the old one
+// storeForecast stores a forecast, and its values for the next hours.
+func (fc *forecaster) storeForecast(svc *serviceForecast, f *forecast.Forecast, now time.Time) {
+	var hours []inspect.Hour
 	for i := range forecastHours {
 		start := now.Truncate(time.Hour).Add(time.Duration(i) * time.Hour)
 		e := f.At(start)
-		svc.hours = append(svc.hours, inspect.Hour{Start: start.UTC(), Mean: e.Mean, Band80: e.Band80, Band95: e.Band95})
+		hours = append(hours, inspect.Hour{Start: start.UTC(), Median: e.Median, Band80: e.Band80, Band95: e.Band95})
 	}
-	if capacity > 0 {
-		svc.fullAt, _ = f.Reaches(float64(capacity), fullChance, now.Add(24*time.Hour))
-	}
-	if before.IsZero() && !svc.fullAt.IsZero() {
-		fc.log.Warn("within a day, a service may have more connections than this host can serve: add hosts",
-			"service", name, "capacity", capacity, "from", svc.fullAt.Local().Format(time.DateTime), "expected", int(f.At(svc.fullAt).Mean))
-	}
+	fc.mu.Lock()
+	defer fc.mu.Unlock()
+	svc.expected = f
+	svc.hours = hours
 }
 
 // view returns the forecast of a service.
 func (fc *forecaster) view(service string) inspect.Forecast {
 	fc.mu.Lock()
 	defer fc.mu.Unlock()
-	v := inspect.Forecast{Capacity: fc.capacity[service]}
-	if svc := fc.services[service]; svc != nil && svc.expected != nil {
-		v.Full = svc.fullAt.UTC()
-		v.Hours = svc.hours
+	if svc := fc.services[service]; svc != nil {
+		return inspect.Forecast{Hours: svc.hours}
 	}
-	return v
+	return inspect.Forecast{}
 }
 
 // Describe implements [prometheus.Collector].
-func (fc *forecaster) Describe(to chan<- *prometheus.Desc) {
-	to <- descExpected
-	to <- descFull
-}
+func (fc *forecaster) Describe(to chan<- *prometheus.Desc) { to <- descExpected }
 
 // Collect implements [prometheus.Collector].
 func (fc *forecaster) Collect(to chan<- prometheus.Metric) { fc.collect(metrics.Sink(to), time.Now()) }
@@ -278,12 +248,9 @@ func (fc *forecaster) collect(out metrics.Sink, now time.Time) {
 		}
 		e := svc.expected.At(now)
 		for value, x := range map[string]float64{
-			"mean": e.Mean, "low80": e.Band80[0], "high80": e.Band80[1], "low95": e.Band95[0], "high95": e.Band95[1],
+			"median": e.Median, "low80": e.Band80[0], "high80": e.Band80[1], "low95": e.Band95[0], "high95": e.Band95[1],
 		} {
 			out.Gauge(descExpected, x, name, value)
-		}
-		if !svc.fullAt.IsZero() {
-			out.Gauge(descFull, float64(svc.fullAt.Unix()), name)
 		}
 	}
 }

@@ -438,10 +438,7 @@ func TestEveryCounterMoves(t *testing.T) {
 func TestMetricsAreExplained(t *testing.T) {
 	metric := regexp.MustCompile("carom_[a-z_]+")
 	// Only hosts that probe, translate, or have run for days have these.
-	exist := []string{"carom_peer_path_ok"}
-	for _, d := range []*prometheus.Desc{descExpected, descFull} {
-		exist = append(exist, metric.FindString(d.String()))
-	}
+	exist := []string{"carom_peer_path_ok", metric.FindString(descExpected.String())}
 	withNode(t, func(s *testNode) {
 		s.registry.MustRegister(dnsCollector(func() (_ rrdns.Stats) { return }))
 		s.redirect(s.from(client4))

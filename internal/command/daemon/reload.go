@@ -49,7 +49,6 @@ func (r *router) apply(s *config.Settings) error {
 		return s.Locate(err)
 	}
 	r.policies = policies
-	r.forecaster.setCapacities(s.Capacity)
 	return nil
 }
 

@@ -36,7 +36,7 @@ type router struct {
 	node       *node.Node
 	inspector  *inspect.Inspector
 	dns        *nameServer
-	forecaster *forecaster
+	forecaster *forecaster // nil without the setting state
 	registry   *prometheus.Registry
 	reloads    *reloadMetrics
 
@@ -93,9 +93,12 @@ func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slo
 		return nil, err // This cannot happen, since the settings were validated.
 	}
 	r.reloads.count(nil)
-	r.forecaster = newForecaster(s, r.log)
-	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
-	extras.Forecast = r.forecaster.view
+	r.registry = metrics.NewRegistry(r.inspector, r.reloads.results, r.reloads.changed)
+	if s.State != "" {
+		r.forecaster = newForecaster(s.State, r.log)
+		extras.Forecast = r.forecaster.view
+		r.registry.MustRegister(r.forecaster)
+	}
 	extras.PageURL = r.pageURL
 	extras.SaveDrain = func(d status.Drain) error { return saveDrain(s.Socket, d) }
 	if r.dns != nil {
@@ -134,7 +137,9 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	var others sync.WaitGroup
 	servers := r.startServers(&others)
 	others.Go(func() { r.notifySystemd(ctx) })
-	others.Go(func() { r.forecaster.run(ctx, r.node.Control().Status) })
+	if r.forecaster != nil {
+		others.Go(func() { r.forecaster.run(ctx, r.node.Control().Status) })
+	}
 	others.Go(func() { r.reloadOn(ctx, reload) })
 	for _, task := range append(tasks, r.dns.run) {
 		others.Go(func() {

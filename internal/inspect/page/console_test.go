@@ -110,10 +110,8 @@ func testConsoleForecast(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
 	for host, says := range map[string]string{
-		"h1": "52\t42–62\t36–68[^]*Its capacity is 100. From .*:00 the chance of more is 5 %.",
+		"h1": "52\t42–62\t36–68[^]*These are hourly means.",
 		"h2": "There is no forecast for web yet",
-		"h3": "The configuration sets no capacity",
-		"h4": "Its capacity is 1,000. The chance of more within a day is below 5 %.",
 	} {
 		tab.pressTile("Forecast")
 		tab.pressTile("web on " + host)
@@ -128,8 +126,26 @@ func testConsoleForecast(t *testing.T, b *browser) {
 			}
 		}
 		tab.pressTile("Back")
+		require.Equal(t, []string{"web on h1", "web on h2", "Back"}, tab.tileNames())
 		tab.pressTile("Back")
 	}
+}
+
+// Where no host makes forecasts, neither page promises one.
+func testNoForecasts(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.endForecasts()
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
+	tab.awaitTitle("4 of 4 hosts up")
+	require.Equal(t, []string{"Hosts", "Connections", "Events", "My way"}, tab.tileNames())
+	tab.do(chromedp.Navigate(tab.url))
+	tab.wait(dashboardReady)
+	require.NotRegexp(t, "(?i)forecast", value[string](tab, "document.body.textContent"))
+}
+
+func (t *tab) tileNames() []string {
+	t.Helper()
+	return value[[]string](t, "Array.from(document.querySelectorAll('#board button span'), e => e.textContent)")
 }
 
 // From five tiles the console learns the right speed.

@@ -126,6 +126,7 @@ func TestPages(t *testing.T) {
 		"console is tried":       testConsoleTry,
 		"console in trouble":     testConsoleTrouble,
 		"console's forecast":     testConsoleForecast,
+		"no forecasts":           testNoForecasts,
 		"console by steps":       testSteps,
 	} {
 		t.Run(name, func(t *testing.T) {

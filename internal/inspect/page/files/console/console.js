@@ -5,14 +5,14 @@ import {screen as adjust, welcome} from './adjust.js'
 import {listen} from './inputs.js'
 import {open, setHome} from './screens.js'
 import {settings} from './settings.js'
-import {tasks} from './tasks.js'
+import {offeredTasks} from './tasks.js'
 
 async function start() {
-  const {hosts} = await request('cluster')
+  const cluster = await request('cluster'), {hosts} = cluster
   const up = hosts.filter(h => h.state === 'up').length
   return {
     title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(total(hosts), 'connection'),
-    items: settings.order.map(name => tasks[name]), last: {name: 'My way', note: 'Input, speed, tiles', press: () => open(adjust)},
+    items: offeredTasks(cluster), last: {name: 'My way', note: 'Input, speed, tiles', press: () => open(adjust)},
   }
 }
 
