@@ -7,6 +7,7 @@
 //	simulate examples/simulate/scenarios/changes.json
 //	simulate -check
 //	simulate -check -only "figure 1[0-2]"
+//	simulate -choices
 //	simulate -scaling scaling.svg
 //	simulate examples/simulate/scenarios/placement.json
 //
@@ -73,7 +74,9 @@ func (o *options) run(ctx context.Context, out, log io.Writer) error {
 	case o.check:
 		return runCheck(ctx, o.seeds, o.only, out, log)
 	case o.scaling != "":
-		return runScaling(ctx, o.scaling, out, log)
+		return fullScaling.run(ctx, o.scaling, out, log)
+	case o.choices:
+		return quickScaling.run(ctx, "", out, log)
 	}
 	fmt.Fprintln(log, "This example simulates a cluster with the routers' own policies, and compares how long clients wait.")
 	for _, s := range o.studies {

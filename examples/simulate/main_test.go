@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"strconv"
 	"strings"
 	"testing"
@@ -75,6 +76,26 @@ func TestCheck(t *testing.T) {
 	require.Zero(t, status, log)
 	require.Contains(t, out, "want 101.2 ± 0.500")
 	require.Contains(t, out, "1 of 1 figures within tolerance")
+}
+
+// With one choice the fullest host grows with the cluster, and with two it hardly does.
+func TestChoices(t *testing.T) {
+	small := scaling{minBits: 4, maxBits: 10, maxChoices: 2, conns: 1 << 13}
+	picture := filepath.Join(t.TempDir(), "t.svg")
+	var out strings.Builder
+	require.NoError(t, small.run(t.Context(), picture, &out, io.Discard))
+	require.FileExists(t, picture)
+
+	rows := regexp.MustCompile(`(?m)^ +1024 +(\S+) █+ +(\S+) █+$`).FindAllStringSubmatch(out.String(), -1)
+	require.Len(t, rows, 2, out.String())
+	// These are the loads with one choice and with two that an independent simulation gives.
+	for space, want := range [][]float64{{10.3, 4}, {6.9, 3.1}} {
+		for d, text := range rows[space][1:] {
+			load, err := strconv.ParseFloat(text, 64)
+			require.NoError(t, err)
+			require.InEpsilon(t, want[d], load, 0.2, "%d choices on the %s", d+1, spaceNames[space])
+		}
+	}
 }
 
 func TestTimePlot(t *testing.T) {

@@ -19,6 +19,7 @@ type options struct {
 	check   bool
 	seeds   int
 	only    *regexp.Regexp
+	choices bool
 	scaling string
 	studies []study
 }
@@ -33,7 +34,8 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 		o.only, err = regexp.Compile(text)
 		return err
 	})
-	fs.StringVar(&o.scaling, "scaling", "", "measure how the maximum load on a ring and a torus grows, and plot it to this `FILE`")
+	fs.BoolVar(&o.choices, "choices", false, "show how the fullest host's load grows with consistent hashing, with one choice and with two")
+	fs.StringVar(&o.scaling, "scaling", "", "like -choices, but with up to four choices and a million hosts, which takes minutes; plot it to this `FILE`")
 	var extra study
 	fs.Func("sweep", "run once for each value of a field, as in `\"FIELD=VALUE VALUE ...\"`; may be repeated", func(text string) error {
 		a, err := parseAxis(text)

@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"slices"
+	"strings"
 	"sync"
+	"text/tabwriter"
 
-	"gonum.org/v1/gonum/stat"
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
@@ -19,33 +21,37 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// The range of the scaling experiment: 2^minBits to 2^maxBits hosts, with as many
-// connections, and 1 to maxChoices choices.
-const (
-	minBits    = 8
-	maxBits    = 20
-	maxChoices = 4
-)
-
-// A scalingPoint is the mean of maximum loads.
-type scalingPoint struct {
-	space        policies.Space
-	bits, d      int
-	load, stdErr float64 // stdErr: the standard error
+// A scaling is the experiment of Byers, Considine and Mitzenmacher: n connections go to n hosts, each of which has
+// one point on a ring or a torus.
+type scaling struct {
+	minBits, maxBits int // n runs from 2^minBits to 2^maxBits, and grows fourfold with each step
+	maxChoices       int
+	conns            int // the trials for one n have this many connections together
 }
 
-func (m scalingPoint) hosts() float64 { return float64(int(1) << m.bits) }
+var (
+	// quickScaling takes seconds.
+	quickScaling = scaling{minBits: 4, maxBits: 16, maxChoices: 2, conns: 1 << 18}
+	// fullScaling takes minutes.
+	fullScaling = scaling{minBits: 8, maxBits: 20, maxChoices: 4, conns: 1 << 21}
+)
 
-// x returns the term with which the load grows in theory.
-func (m scalingPoint) x() float64 { return math.Log(math.Log(m.hosts())) / math.Log(float64(m.d)) }
+// A scalingPoint is the load of the fullest host, as the mean of several trials.
+type scalingPoint struct {
+	space   policies.Space
+	bits, d int
+	load    float64
+}
+
+func (m scalingPoint) hosts() int { return 1 << m.bits }
 
 var spaceNames = []string{"ring", "torus"}
 
-// runScaling measures the maximum load on a ring and a torus, and prints and plots it.
-func runScaling(ctx context.Context, file string, out, log io.Writer) error {
+// run measures the load of the fullest host, and prints it. It also plots it, unless file is empty.
+func (e scaling) run(ctx context.Context, file string, out, log io.Writer) error {
 	var means []scalingPoint
-	for bits := maxBits; bits >= minBits; bits -= 2 { // the longest first
-		for d := 1; d <= maxChoices; d++ {
+	for bits := e.maxBits; bits >= e.minBits; bits -= 2 { // the longest first
+		for d := 1; d <= e.maxChoices; d++ {
 			for _, space := range []policies.Space{policies.OnRing, policies.OnTorus} {
 				means = append(means, scalingPoint{space: space, bits: bits, d: d})
 			}
@@ -55,7 +61,7 @@ func runScaling(ctx context.Context, file string, out, log io.Writer) error {
 	var mu sync.Mutex // guards p and finished
 	var finished float64
 	err := sim.Each(ctx, len(means), func(_ context.Context, i int) error {
-		means[i].measure()
+		means[i].measure(e.conns)
 		mu.Lock()
 		defer mu.Unlock()
 		finished++
@@ -66,41 +72,79 @@ func runScaling(ctx context.Context, file string, out, log io.Writer) error {
 	if err != nil {
 		return err
 	}
-	printMeans(out, means)
-	return plotMeans(file, means)
+	e.print(out, means)
+	if file == "" {
+		return nil
+	}
+	return e.plot(file, means)
 }
 
-// measure runs trials with two million connections in total, but at least two trials.
-func (m *scalingPoint) measure() {
-	n := 1 << m.bits
+// measure runs trials with about this many connections in total, but at least two trials.
+func (m *scalingPoint) measure(conns int) {
+	n := m.hosts()
 	j := sim.Jobs{Hosts: n, Conns: n, Moving: true, Policy: func() lb.Policy {
 		return &policies.Geometric{Space: m.space, D: m.d, Ties: policies.ToAny}
 	}}
-	var loads []float64
-	for _, load := range sim.MaxLoad(j, min(max(1<<21/n, 2), 500), uint64(m.bits*10+m.d)) {
-		loads = append(loads, float64(load))
+	trials := min(max(conns/n, 2), 500)
+	sum := 0
+	for _, load := range sim.MaxLoad(j, trials, uint64(m.bits*10+m.d)) {
+		sum += load
 	}
-	mean, sd := stat.MeanStdDev(loads, nil)
-	m.load = mean
-	m.stdErr = stat.StdErr(sd, float64(len(loads)))
+	m.load = float64(sum) / float64(trials)
 }
 
-func printMeans(out io.Writer, means []scalingPoint) {
-	fmt.Fprintf(out, "Mean maximum load of n connections on n hosts, ties at random (standard error)\n\n")
-	fmt.Fprintf(out, "%-6s %5s %14s %14s %14s %14s %18s\n", "space", "n", "d=1", "d=2", "d=3", "d=4", "lnln n/ln 2")
-	for s, name := range spaceNames {
-		for bits := minBits; bits <= maxBits; bits += 2 {
-			fmt.Fprintf(out, "%-6s 2^%-3d", name, bits)
-			for d := 1; d <= maxChoices; d++ {
-				for _, m := range means {
-					if m.space == policies.Space(s) && m.bits == bits && m.d == d {
-						fmt.Fprintf(out, " %7.2f (%.2f)", m.load, m.stdErr)
-					}
-				}
-			}
-			fmt.Fprintf(out, " %18.2f\n", scalingPoint{bits: bits, d: 2}.x())
+// loadAt returns the result for 2^bits hosts and d choices.
+func loadAt(means []scalingPoint, space policies.Space, bits, d int) float64 {
+	i := slices.IndexFunc(means, func(m scalingPoint) bool { return m.space == space && m.bits == bits && m.d == d })
+	return means[i].load
+}
+
+const scalingIntroduction = `Consistent hashing gives each server one random point, and the region around that point.
+An item is hashed to a point, too, and goes to the server of that region. Some regions are large.
+With two choices, an item gets two points, and goes to the emptier of their two servers.
+
+Here n items go to n servers, so a perfect balance would give each server 1 item.
+The bars show the items on the fullest server, as the mean of several trials.
+`
+
+// spaceWords explains the spaces.
+var spaceWords = []string{
+	"On a ring (a circle), where a point belongs to the next server clockwise:",
+	"On a torus (a square whose opposite sides meet), where a point belongs to the nearest server:",
+}
+
+// print prints a table for each space, with a row for each n, and a bar for each number of choices.
+func (e scaling) print(out io.Writer, means []scalingPoint) {
+	fmt.Fprint(out, scalingIntroduction)
+	for s, words := range spaceWords {
+		fmt.Fprintf(out, "\n%s\n", words)
+		table := tabwriter.NewWriter(out, 0, 0, 4, ' ', 0)
+		fmt.Fprintf(table, "%8s", "n")
+		for d := 1; d <= e.maxChoices; d++ {
+			fmt.Fprintf(table, "\t%s", choicesName(d))
 		}
+		for bits := e.minBits; bits <= e.maxBits; bits += 2 {
+			fmt.Fprintf(table, "\n%8d", 1<<bits)
+			for d := 1; d <= e.maxChoices; d++ {
+				load := loadAt(means, policies.Space(s), bits, d)
+				fmt.Fprintf(table, "\t%4.1f %s", load, strings.Repeat("█", int(math.Round(load))))
+			}
+		}
+		fmt.Fprintln(table)
+		table.Flush()
 	}
+	growth := func(d int) float64 {
+		return loadAt(means, policies.OnRing, e.maxBits, d) - loadAt(means, policies.OnRing, e.minBits, d)
+	}
+	fmt.Fprintf(out, "\nFrom the smallest ring to the largest, the fullest server gains %.0f items with one choice,\n", growth(1))
+	fmt.Fprintf(out, "and %.0f with two. The second choice is carom's policy \"geometric\".\n", growth(2))
+}
+
+func choicesName(d int) string {
+	if d == 1 {
+		return "1 choice (pure hashing)"
+	}
+	return fmt.Sprintf("%d choices", d)
 }
 
 // scalingCaption explains the figure.
@@ -111,13 +155,13 @@ var scalingCaption = []string{
 		"There are as many connections as hosts, so a perfect balance would be 1.",
 }
 
-// plotMeans draws a panel for each space, with a line for each number of choices.
-func plotMeans(file string, means []scalingPoint) error {
+// plot draws a panel for each space, with a line for each number of choices.
+func (e scaling) plot(file string, means []scalingPoint) error {
 	var plots []*plot.Plot
 	for s, name := range spaceNames {
 		p := chart.Axes("Consistent hashing on a "+name, "hosts", "connections at the fullest host", true, false)
 		p.Y.Min = 0
-		for d := 1; d <= maxChoices; d++ {
+		for d := 1; d <= e.maxChoices; d++ {
 			if err := addMeans(p, means, policies.Space(s), d); err != nil {
 				return err
 			}
@@ -137,7 +181,7 @@ func addMeans(p *plot.Plot, means []scalingPoint, space policies.Space, d int) e
 	var points plotter.XYs
 	for _, m := range means {
 		if m.space == space && m.d == d {
-			points = append(points, plotter.XY{X: m.hosts(), Y: m.load})
+			points = append(points, plotter.XY{X: float64(m.hosts()), Y: m.load})
 		}
 	}
 	line, dots, err := plotter.NewLinePoints(points)
@@ -148,11 +192,7 @@ func addMeans(p *plot.Plot, means []scalingPoint, space policies.Space, d int) e
 	dots.Color = line.Color
 	dots.Shape = draw.CircleGlyph{}
 	dots.Radius = vg.Points(4 - 0.6*float64(d)) // a later line must not hide an equal one
-	name := fmt.Sprintf("%d choices", d)
-	if d == 1 {
-		name = "1 choice (pure hashing)"
-	}
 	p.Add(line, dots)
-	p.Legend.Add(name, line, dots)
+	p.Legend.Add(choicesName(d), line, dots)
 	return nil
 }

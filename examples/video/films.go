@@ -21,7 +21,7 @@ const segments = 6
 func readFilms(dir string) ([]film, error) {
 	if dir == "" {
 		var list []film
-		for i := range 12 {
+		for i := range 6 {
 			list = append(list, makeFilm(i))
 		}
 		return list, nil

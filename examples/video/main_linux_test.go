@@ -6,9 +6,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
@@ -23,8 +25,8 @@ func TestMain(m *testing.M) {
 // limit ends a test that hangs; no result depends on it.
 const limit = time.Minute
 
-// A popular film is copied while people watch it, and marked once another is popular. Each film can
-// be watched from any host at any time.
+// With placement, a popular film is copied while people watch it, and a copy makes way for the next hit. Without
+// placement the films stay, and viewers are lost. No film breaks off in either cluster.
 func TestFilmsFollowDemand(t *testing.T) {
 	skip.Long(t, "demand shifts in real time")
 	for name, start := range map[string]starter{"memory": inMemory, "namespaces": inNamespaces} {
@@ -35,37 +37,40 @@ func TestFilmsFollowDemand(t *testing.T) {
 			}
 			films, err := readFilms("")
 			require.NoError(t, err)
-			ctx, cancel := context.WithCancel(t.Context())
-			a, stop, err := startAudience(ctx, start, films, "")
+			fixed, err := startCluster(t.Context(), start, setup{}, films)
 			require.NoError(t, err)
-			a.pace = 20 * time.Millisecond
-			for v := range films { // from any host, whether it holds the film or not
-				require.NoError(t, a.watch(ctx, v))
-			}
+			defer func() { require.NoError(t, fixed.stop()) }()
+			placed, err := startCluster(t.Context(), start, setup{Placement: true}, films)
+			require.NoError(t, err)
+			defer func() { require.NoError(t, placed.stop()) }()
 
-			finished := make(chan struct{})
-			go func() { defer close(finished); a.run(ctx, 14) }()
-			countCopies := func(film int) (copies, marked int) {
-				list, err := a.states(ctx)
-				require.NoError(t, err)
+			holders := func(c *cluster, film int) (n int) {
+				list, err := c.states(t.Context())
+				assert.NoError(t, err)
 				for _, st := range list {
-					if f, isHeld := st[film]; isHeld && f.Spare {
-						marked++
-					} else if isHeld {
-						copies++
+					if _, holds := st[film]; holds {
+						n++
 					}
 				}
-				return copies, marked
+				return n
 			}
+			a := newAudience(films, 300*time.Millisecond, fixed, placed)
 			a.favourite.Store(2)
-			require.Eventually(t, func() bool { copies, _ := countCopies(2); return copies > 1 }, limit, period, "it is copied")
+			var viewers sync.WaitGroup
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			viewers.Go(func() { a.run(ctx) })
+			require.Eventually(t, func() bool { return holders(placed, 2) == hosts }, limit, period, "the hit is copied")
 			a.favourite.Store(1)
-			require.Eventually(t, func() bool { copies, _ := countCopies(2); return copies == 1 }, limit, period, "copies are marked, or gone")
+			require.Eventually(t, func() bool { return holders(placed, 2) < hosts }, limit, period, "a copy of the old hit is deleted")
+			require.Eventually(t, func() bool { return fixed.lost.Load() > placed.lost.Load()+crowd }, limit, period, "placement saves viewers")
 			cancel()
-			<-finished
-			require.Empty(t, a.failures())
-			require.Positive(t, a.watched.Load())
-			require.NoError(t, stop())
+			viewers.Wait()
+
+			require.Equal(t, 1, holders(fixed, 1))
+			require.Positive(t, fixed.admitted.Load())
+			require.NoError(t, fixed.failure())
+			require.NoError(t, placed.failure())
 		})
 	}
 }
@@ -89,7 +94,7 @@ func TestReadFilms(t *testing.T) {
 
 // Players may request parts of a file, since a film can be a single file.
 func TestRangeRequest(t *testing.T) {
-	s := newSite(0, []film{{"film.m4s": []byte("0123456789")}})
+	s := newSite(0, []film{{"film.m4s": []byte("0123456789")}}, false)
 	s.ready = true
 	here := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(198, 18, 0, 1), Port: firstPort})
 	r := httptest.NewRequestWithContext(here, "GET", "/film.m4s", nil)
@@ -100,8 +105,12 @@ func TestRangeRequest(t *testing.T) {
 	require.Equal(t, "234", w.Body.String())
 }
 
-func TestColumnsAreLabelled(t *testing.T) {
-	list := []state{{0: {Viewers: 12}}, {1: {Spare: true}}, {1: {Viewers: 3}}}
-	require.Equal(t, "film  1  2   film  1  2   film  1  2", tableHead(2))
-	require.Equal(t, "h1:  12  .   h2:   .  *   h3:   .  3", tableRow(list, 2))
+func TestChangesAreTold(t *testing.T) {
+	before := []state{{0: 1, 2: 0}, {1: 7}, {2: 1}}
+	now := []state{{0: 1, 1: 0}, {1: 8}, {2: 1, 1: 1}}
+	require.Equal(t, []string{
+		"h1 deletes its copy of film 3 (1 watching), and copies film 2 (9 watching)",
+		"h3 copies film 2 (9 watching)",
+	}, describeChanges(before, now))
+	require.Equal(t, "h1 holds films 1 2, h2 holds films 2, h3 holds films 2 3.", describeHoldings(now))
 }

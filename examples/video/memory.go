@@ -10,11 +10,11 @@ import (
 )
 
 // inMemory starts the hosts in this process.
-func inMemory(_ context.Context, films []film, _ string) (dial dialer, stop func() error, err error) {
+func inMemory(_ context.Context, how setup, films []film) (dial dialer, stop func() error, err error) {
 	c := inmem.New(inmem.PerfectLink)
 	viewers, err := c.AddHost("viewers", netip.PrefixFrom(viewersAddr, 24), nil)
 	for i := 0; i < hosts && err == nil; i++ {
-		err = addMemoryHost(c, i, films)
+		err = addMemoryHost(c, i, how, films)
 	}
 	if err != nil {
 		return nil, nil, errors.Join(err, c.Close())
@@ -22,12 +22,12 @@ func inMemory(_ context.Context, films []film, _ string) (dial dialer, stop func
 	return viewers.DialTCP, c.Close, nil
 }
 
-func addMemoryHost(c *inmem.Cluster, i int, films []film) error {
+func addMemoryHost(c *inmem.Cluster, i int, how setup, films []film) error {
 	h, err := c.AddHost(hostName(i), netip.PrefixFrom(hostAddr(i), 24), nil)
 	if err != nil {
 		return err
 	}
-	s := newSite(i, films)
+	s := newSite(i, films, how.Placement)
 	if s.node, err = c.StartNode(h, s.config(hostAddr(i), clusterKey)); err != nil {
 		return err
 	}

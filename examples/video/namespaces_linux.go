@@ -15,7 +15,7 @@ import (
 func namespacesAvailable() error { return lab.Available() }
 
 // inNamespaces starts each host as a process in its own network namespace.
-func inNamespaces(ctx context.Context, _ []film, dir string) (dial dialer, stop func() error, err error) {
+func inNamespaces(ctx context.Context, how setup, _ []film) (dial dialer, stop func() error, err error) {
 	port := func(addr netip.Addr) lab.Port { return lab.Port{Addrs: []netip.Prefix{netip.PrefixFrom(addr, 24)}} }
 	c, err := launch.New(ctx, launch.Config{Hosts: hosts, Port: func(i int) lab.Port { return port(hostAddr(i)) }})
 	if err != nil {
@@ -23,7 +23,7 @@ func inNamespaces(ctx context.Context, _ []film, dir string) (dial dialer, stop 
 	}
 	viewers, err := c.AddHost("viewers", port(viewersAddr))
 	if err == nil {
-		err = c.StartRouters(func(i int) launch.Role { return &hostRole{Index: i, Films: dir, Key: clusterKey} })
+		err = c.StartRouters(func(i int) launch.Role { return &hostRole{Index: i, Setup: how, Key: clusterKey} })
 	}
 	if err != nil {
 		return nil, nil, errors.Join(err, c.Close())
@@ -40,16 +40,16 @@ func runIfChild() { launch.Main(new(hostRole)) }
 // A hostRole is a host's process: a site with its router.
 type hostRole struct {
 	Index int
-	Films string // the folder
+	Setup setup
 	Key   string
 }
 
 func (r *hostRole) Run(ctx context.Context) error {
-	films, err := readFilms(r.Films)
+	films, err := readFilms(r.Setup.Films)
 	if err != nil {
 		return err
 	}
-	s := newSite(r.Index, films)
+	s := newSite(r.Index, films, r.Setup.Placement)
 	cfg := s.config(hostAddr(r.Index), r.Key)
 	cfg.NoPin = true // the namespaces end with the example
 	cfg.Datapath = node.BPF

@@ -9,7 +9,7 @@ import (
 
 func namespacesAvailable() error { return errors.New("network namespaces need Linux") }
 
-func inNamespaces(context.Context, []film, string) (dialer, func() error, error) {
+func inNamespaces(context.Context, setup, []film) (dialer, func() error, error) {
 	return nil, nil, namespacesAvailable()
 }
 

@@ -28,64 +28,51 @@ const (
 	firstPort = 8001 // of the first film; each has one
 	statePort = 8000 // where a host reports what it holds
 	streams   = 8    // that a host can serve at the same time
-	spareRoom = 2    // room for further films, besides those that a host starts with
 	period    = 200 * time.Millisecond
 )
 
-// policy chooses a holder with room. If there is none, the host with the most room fetches the film.
+// room returns how many films fit on a host: one more than it starts with.
+func room(films int) int { return (films+hosts-1)/hosts + 1 }
+
+// policy chooses the holder of a film that has the fewest viewers. If all holders are full, the viewer stays with the
+// dialled host, which says so.
 func policy() lb.Policy {
-	load := policies.ResourceLoad{Demand: lb.Resources{Network: 1. / streams}, D: policies.AllHosts}
-	return policies.Holders{Load: load, Fallback: load}
+	const stream = 0.9 / streams // a little less than its share, since the policy never fills a host completely
+	load := policies.ResourceLoad{Demand: lb.Resources{Network: stream}}
+	return policies.Holders{Load: load, Fallback: policies.Stay{}}
 }
 
 // A site is the web server of a host, with its films.
 type site struct {
-	id        string
-	peers     []string
+	index     int
 	filmCount int
+	places    bool // it copies and deletes films
 	node      *node.Node
 
-	states map[string]state // by host, including this one; only run uses it
+	states [hosts]state // of all hosts, nil until a host has answered; only run uses it
 
 	mu      sync.Mutex
 	ready   bool // all hosts have reported what they hold
-	films   map[int]*replica
-	viewers map[int]int           // by film, including films that are being copied
-	copying map[int]chan struct{} // closed when the copy is complete or has failed
+	films   map[int]film
+	viewers map[int]int // by film
 }
 
-// A replica is a film on a host.
-type replica struct {
-	film
-	original bool    // an original, which is never deleted
-	spare    bool    // may be deleted when its room is needed
-	worth    float64 // among these, the lowest is deleted first
-}
+// A state is a host's report: the films that it holds, each with its number of viewers.
+type state map[int]int
 
-// A state is a host's report about its films: their viewers, and whether they may be deleted.
-type state map[int]filmState
-
-type filmState struct {
-	Viewers int  `json:"viewers"`
-	Spare   bool `json:"spare,omitempty"`
-}
-
-// newSite returns the i-th host's site, which starts with every third film.
-func newSite(i int, films []film) *site {
-	s := &site{
-		id: hostName(i), filmCount: len(films), states: map[string]state{},
-		films: map[int]*replica{}, viewers: map[int]int{}, copying: map[int]chan struct{}{},
-	}
-	for k := range hosts {
-		if k != i {
-			s.peers = append(s.peers, hostName(k))
+// newSite returns the i-th host's site, which starts with the originals of every third film.
+func newSite(i int, films []film, places bool) *site {
+	s := &site{index: i, filmCount: len(films), places: places, films: map[int]film{}, viewers: map[int]int{}}
+	for v, f := range films {
+		if origin(v) == i {
+			s.films[v] = f
 		}
-	}
-	for v := i; v < len(films); v += hosts {
-		s.films[v] = &replica{film: films[v], original: true}
 	}
 	return s
 }
+
+// origin returns the host that has the original of a film. It never deletes that.
+func origin(v int) int { return v % hosts }
 
 func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 
@@ -97,7 +84,7 @@ func (s *site) config(addr netip.Addr, key string) node.Config {
 	films := node.Service{Name: service, Policy: policy()}
 	films.SetPorts(node.PortRange{First: firstPort, Last: uint16(firstPort + s.filmCount - 1)})
 	return node.Config{
-		ID: s.id, Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
+		ID: hostName(s.index), Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
 		Keys:     []string{key},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 		Services: []node.Service{films},
@@ -123,7 +110,9 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 	defer tick.Stop()
 	for {
 		s.exchangeStates(ctx)
-		s.applyPlan(ctx)
+		if s.places && s.isReady() {
+			s.applyPlan(ctx)
+		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -137,26 +126,30 @@ func filmAt(at net.Addr) int {
 	return int(netip.MustParseAddrPort(at.String()).Port()) - firstPort
 }
 
-// ServeHTTP serves the film of the dialled port. If this host does not have it, it copies it first.
-func (s *site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	v := filmAt(r.Context().Value(http.LocalAddrContextKey).(net.Addr))
+func (s *site) isReady() bool {
 	s.mu.Lock()
-	ready := s.ready
-	s.mu.Unlock()
-	if !ready {
+	defer s.mu.Unlock()
+	return s.ready
+}
+
+// ServeHTTP serves the film of the dialled port. It turns a new viewer away if this host is full, or lacks the film.
+func (s *site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if !s.isReady() {
 		http.Error(w, "this host does not know the others yet", http.StatusServiceUnavailable)
 		return
 	}
+	v := filmAt(r.Context().Value(http.LocalAddrContextKey).(net.Addr))
 	if v < 0 {
 		json.NewEncoder(w).Encode(s.state())
 		return
 	}
-	f, err := s.getFilm(r.Context(), v)
-	if err != nil {
-		http.Error(w, err.Error(), http.StatusBadGateway)
+	name := strings.TrimPrefix(r.URL.Path, "/")
+	f := s.film(v)
+	isOneTooMany := name == playlist && s.state().viewers() > streams // this viewer is counted already
+	if f == nil || isOneTooMany {
+		http.Error(w, "no host with this film has room for another viewer", http.StatusServiceUnavailable)
 		return
 	}
-	name := strings.TrimPrefix(r.URL.Path, "/")
 	data, ok := f[name]
 	if !ok {
 		http.NotFound(w, r)
@@ -173,60 +166,11 @@ func (s *site) countViewer(c net.Conn, now http.ConnState) {
 	s.viewers[filmAt(c.LocalAddr())] += by
 }
 
-// getFilm returns a film, and copies it from a peer if necessary.
-func (s *site) getFilm(ctx context.Context, v int) (film, error) {
-	s.mu.Lock()
-	f := s.films[v]
-	wait := s.copying[v]
-	var from []string
-	if f == nil && wait == nil {
-		wait = make(chan struct{})
-		s.copying[v] = wait
-		from = s.holders(v)
-		go s.fetch(v, from, wait)
-	}
-	s.mu.Unlock()
-	if f != nil {
-		return f.film, nil
-	}
-	select {
-	case <-wait:
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
+// film returns a film, or nil if this host does not hold it.
+func (s *site) film(v int) film {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if f := s.films[v]; f != nil {
-		return f.film, nil
-	}
-	return nil, fmt.Errorf("film %d is not available from any of %v", v+1, from)
-}
-
-// holders returns the peers that may have a film. The first one has the original.
-func (s *site) holders(v int) []string {
-	list := slices.Clone(s.peers)
-	if i := slices.Index(list, hostName(v%hosts)); i > 0 {
-		list[0], list[i] = list[i], list[0]
-	}
-	return list
-}
-
-// fetch copies a film from the first of the peers that has it.
-func (s *site) fetch(v int, from []string, done chan struct{}) {
-	var f film
-	for _, host := range from {
-		f = s.fetchFrom(host, v)
-		if f != nil {
-			break
-		}
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if f != nil {
-		s.films[v] = &replica{film: f}
-	}
-	delete(s.copying, v)
-	close(done)
+	return s.films[v]
 }
 
 // A fileRequest asks a peer for a file of a film, or without a name for the list of its files. A
@@ -236,21 +180,22 @@ type fileRequest struct {
 	File string
 }
 
-// fetchFrom returns a film from a peer, or nil if the peer does not have it.
-func (s *site) fetchFrom(host string, v int) film {
+// fetch returns a film from the host that has its original.
+func (s *site) fetch(ctx context.Context, v int) (film, error) {
+	host := hostName(origin(v))
 	var names []string
-	if s.node.Call(context.Background(), host, "/film", fileRequest{Film: v}, &names) != nil {
-		return nil
+	if err := s.node.Call(ctx, host, "/film", fileRequest{Film: v}, &names); err != nil {
+		return nil, err
 	}
 	f := film{}
 	for _, name := range names {
 		var data []byte
-		if s.node.Call(context.Background(), host, "/film", fileRequest{v, name}, &data) != nil {
-			return nil // the peer has just deleted it
+		if err := s.node.Call(ctx, host, "/film", fileRequest{v, name}, &data); err != nil {
+			return nil, err
 		}
 		f[name] = data
 	}
-	return f
+	return f, nil
 }
 
 // serveRPC responds to peers with films, or with this host's state.
@@ -264,16 +209,14 @@ func (s *site) serveRPC(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	s.mu.Lock()
-	f := s.films[p.Film]
-	s.mu.Unlock()
+	f := s.film(p.Film)
 	switch {
 	case f == nil:
 		http.Error(w, "this film is not here", http.StatusNotFound)
 	case p.File == "":
-		json.NewEncoder(w).Encode(slices.Collect(maps.Keys(f.film)))
+		json.NewEncoder(w).Encode(slices.Collect(maps.Keys(f)))
 	default:
-		json.NewEncoder(w).Encode(f.film[p.File])
+		json.NewEncoder(w).Encode(f[p.File])
 	}
 }
 
@@ -281,34 +224,47 @@ func (s *site) state() state {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	st := state{}
-	for v, f := range s.films {
-		st[v] = filmState{s.viewers[v], f.spare}
+	for v := range s.films {
+		st[v] = s.viewers[v]
 	}
 	return st
 }
 
-// exchangeStates tells the load table which films are here, and asks peers for their states.
+// exchangeStates tells the load table which films and how many viewers are here, and asks peers for their states.
 func (s *site) exchangeStates(ctx context.Context) {
-	viewers := 0
-	for _, host := range append([]string{s.id}, s.peers...) {
-		st := s.state()
-		if host == s.id {
-			for _, f := range st {
-				viewers += f.Viewers
-			}
-		} else {
-			st = nil
-			if s.node.Call(ctx, host, "/state", nil, &st) != nil {
-				continue // the peer is down: keep its last state
-			}
+	own := s.state()
+	s.node.Table().SetObjects(service, own.objects())
+	s.node.Table().SetResources(lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: min(float32(own.viewers())/streams, 1)})
+
+	knowsAll := true
+	for i := range hosts {
+		var st state
+		if i == s.index {
+			s.states[i] = own
+		} else if s.node.Call(ctx, hostName(i), "/state", nil, &st) == nil { // a silent peer keeps its last state
+			s.states[i] = st
 		}
-		s.states[host] = st
+		knowsAll = knowsAll && s.states[i] != nil
 	}
-	s.node.Table().SetObjects(service, s.states[s.id].objects())
 	s.mu.Lock()
-	s.ready = s.ready || len(s.states) == hosts
-	s.mu.Unlock()
-	s.node.Table().SetResources(lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: min(float32(viewers)/streams, 1)})
+	defer s.mu.Unlock()
+	s.ready = knowsAll
+}
+
+// viewers returns the number of viewers of all films.
+func (st state) viewers() (sum int) {
+	for _, n := range st {
+		sum += n
+	}
+	return sum
+}
+
+// without returns the films that are not in another state, in ascending order.
+func (st state) without(other state) []int {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(st)), func(v int) bool {
+		_, isInOther := other[v]
+		return isInOther
+	})
 }
 
 // objects returns the ports of the films.
@@ -321,66 +277,57 @@ func (st state) objects() []uint64 {
 	return list
 }
 
-// applyPlan copies films that deserve another copy, marks copies that are not needed, and deletes those if there
-// is no room. All hosts make the same plan from the same states, and each does its own part.
+// applyPlan makes the copies that the present viewers call for. All hosts make the same plan from the same states, and
+// each does its own part.
 func (s *site) applyPlan(ctx context.Context) {
 	demand := make([]placement.Object, s.filmCount)
-	var all []placement.Host
-	names := slices.Sorted(maps.Keys(s.states))
 	for v := range demand {
 		demand[v].ID = uint64(firstPort + v)
 	}
-	for _, name := range names {
-		st := s.states[name]
-		for v, f := range st {
-			demand[v].Demand += float64(f.Viewers)
+	var all []placement.Host
+	for _, st := range s.states {
+		for v, viewers := range st {
+			demand[v].Demand += float64(viewers)
 		}
-		all = append(all, placement.Host{
-			MaxObjects: max(s.capacity(), len(st)),
-			MaxConns:   streams,
-			Objects:    st.objects(),
-		})
+		all = append(all, placement.Host{MaxObjects: room(s.filmCount), MaxConns: streams, Objects: st.objects()})
 	}
-	steps, err := placement.Plan(demand, all, placement.Options{})
+	// The viewers of one moment are a noisy estimate, so a copy must promise to save a whole one.
+	steps, err := placement.Plan(demand, all, placement.Options{MinValue: 1, HasOrigin: true})
 	if err != nil {
 		panic(err) // the states of hosts are valid
 	}
 	for _, c := range steps.Copies {
-		if names[c.Host] == s.id {
-			s.getFilm(ctx, int(c.Object)-firstPort)
+		if c.Host == s.index && s.makeRoom(steps.Spare, c.Value) {
+			s.copyFilm(ctx, int(c.Object)-firstPort)
 		}
+	}
+}
+
+// makeRoom reports whether there is room for a new copy that is worth so much. If this host is full, it deletes the
+// first spare copy that is worth less, and that nobody watches here.
+func (s *site) makeRoom(spare []placement.Copy, worth float64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	hasRoom := func() bool { return len(s.films) < room(s.filmCount) }
+	for _, c := range spare {
+		if hasRoom() || c.Value >= worth {
+			break
+		}
+		v := int(c.Object) - firstPort
+		if c.Host == s.index && origin(v) != s.index && s.viewers[v] == 0 {
+			delete(s.films, v)
+		}
+	}
+	return hasRoom()
+}
+
+// copyFilm copies a film to this host. If that fails, the next plan asks for it again.
+func (s *site) copyFilm(ctx context.Context, v int) {
+	f, err := s.fetch(ctx, v)
+	if err != nil {
+		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, f := range s.films {
-		f.spare = false
-	}
-	for _, c := range steps.Spare {
-		if f := s.films[int(c.Object)-firstPort]; names[c.Host] == s.id && f != nil {
-			f.worth = c.Value
-			f.spare = !f.original && c.Value < 0.1
-		}
-	}
-	s.prune()
-}
-
-func (s *site) capacity() int { return (s.filmCount+hosts-1)/hosts + spareRoom }
-
-// prune deletes films while there are more than the host has room for.
-func (s *site) prune() {
-	for len(s.films) > s.capacity() {
-		victim := -1
-		for v, f := range s.films {
-			if f.original || s.viewers[v] != 0 {
-				continue
-			}
-			if victim < 0 || f.worth < s.films[victim].worth {
-				victim = v
-			}
-		}
-		if victim < 0 {
-			return // people watch all of them: try again later
-		}
-		delete(s.films, victim)
-	}
+	s.films[v] = f
 }

@@ -3,10 +3,10 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/netip"
 	"strings"
@@ -15,82 +15,81 @@ import (
 	"time"
 )
 
-type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
+const (
+	// crowd is how many people want to watch at a time, on average.
+	crowd = 15
+	// noFavourite means that all films are equally popular.
+	noFavourite = -1
+)
 
-// An audience is a group of viewers. Each watches one film after another, from random hosts.
+// An audience is a stream of viewers. Each of them dials a random host for one film, in all clusters at once.
 type audience struct {
-	dial  dialer
-	addrs []netip.Addr
-	films []film
-	pace  time.Duration // between two files, on average
+	clusters []*cluster
+	films    []film
+	pace     time.Duration // between two files of a film
 
-	favourite atomic.Int32 // the film that three of four viewers choose; -1 for none
-	watched   atomic.Int32
-	mu        sync.Mutex
-	failed    []error
+	favourite atomic.Int32 // the film that three of four viewers choose, or noFavourite
 }
 
-// run runs n viewers until ctx is done.
-func (a *audience) run(ctx context.Context, n int) {
-	var all sync.WaitGroup
-	for range n {
-		all.Go(func() {
-			for ctx.Err() == nil {
-				v := rand.IntN(len(a.films))
-				if f := int(a.favourite.Load()); f >= 0 && rand.IntN(4) > 0 {
-					v = f
+func newAudience(films []film, pace time.Duration, clusters ...*cluster) *audience {
+	a := &audience{clusters: clusters, films: films, pace: pace}
+	a.favourite.Store(noFavourite)
+	return a
+}
+
+// run lets viewers come until ctx is done.
+func (a *audience) run(ctx context.Context) {
+	var viewers sync.WaitGroup
+	defer viewers.Wait()
+	for {
+		v := a.chooseFilm()
+		at := netip.AddrPortFrom(hostAddr(rand.IntN(hosts)), uint16(firstPort+v))
+		for _, c := range a.clusters {
+			viewers.Go(func() {
+				if err := a.watch(ctx, c, at, v); err != nil && ctx.Err() == nil {
+					c.recordFailure(fmt.Errorf("film %d: %w", v+1, err))
 				}
-				err := a.watch(ctx, v)
-				switch {
-				case ctx.Err() != nil:
-				case err != nil:
-					a.recordFailure(fmt.Errorf("film %d: %w", v+1, err))
-				default:
-					a.watched.Add(1)
-				}
-			}
-		})
+			})
+		}
+		length := a.pace * time.Duration(max(len(a.films[v])-1, 1)) // the playlist takes no time
+		select {
+		case <-time.After(length / crowd):
+		case <-ctx.Done():
+			return
+		}
 	}
-	all.Wait()
 }
 
-func (a *audience) recordFailure(err error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.failed = append(a.failed, err)
+func (a *audience) chooseFilm() int {
+	favourite := int(a.favourite.Load())
+	if favourite == noFavourite {
+		return rand.IntN(len(a.films))
+	}
+	if rand.IntN(4) > 0 {
+		return favourite
+	}
+	return (favourite + 1 + rand.IntN(len(a.films)-1)) % len(a.films) // any other
 }
 
-func (a *audience) failures() []error {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return a.failed
-}
-
-// client returns an HTTP client that always connects to this port of a host.
-func (a *audience) client(at netip.AddrPort) *http.Client {
-	return &http.Client{Timeout: fileTimeout, Transport: &http.Transport{
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return a.dial(ctx, at) },
-	}}
-}
-
-// fileTimeout is how long a viewer waits for a file.
-const fileTimeout = 20 * time.Second
-
-// watch plays a film from any host, as an HLS player does, and checks the content.
-func (a *audience) watch(ctx context.Context, v int) error {
-	at := netip.AddrPortFrom(a.addrs[rand.IntN(len(a.addrs))], uint16(firstPort+v))
-	c := a.client(at)
-	defer c.CloseIdleConnections()
-	list, err := get(ctx, c, at, playlist)
+// watch plays a film as an HLS player does, and checks the content. To be turned away is no error.
+func (a *audience) watch(ctx context.Context, c *cluster, at netip.AddrPort, v int) error {
+	client := c.client(at)
+	defer client.CloseIdleConnections()
+	list, err := get(ctx, client, at, playlist)
+	if errors.Is(err, errUnavailable) {
+		c.lost.Add(1)
+		return nil
+	}
 	if err != nil {
 		return err
 	}
+	c.admitted.Add(1)
 	for line := range strings.Lines(string(list)) {
 		name := strings.TrimSpace(line)
 		if name == "" || name[0] == '#' {
 			continue
 		}
-		data, err := get(ctx, c, at, name)
+		data, err := get(ctx, client, at, name)
 		if err != nil {
 			return err
 		}
@@ -98,12 +97,15 @@ func (a *audience) watch(ctx context.Context, v int) error {
 			return fmt.Errorf("%s from %v belongs to another film", name, at)
 		}
 		select {
-		case <-time.After(a.pace/2 + rand.N(a.pace)):
+		case <-time.After(a.pace):
 		case <-ctx.Done():
 		}
 	}
 	return nil
 }
+
+// errUnavailable says that a host cannot serve a request now.
+var errUnavailable = errors.New("unavailable")
 
 func get(ctx context.Context, c *http.Client, at netip.AddrPort, name string) ([]byte, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+at.String()+"/"+name, nil)
@@ -116,8 +118,13 @@ func get(ctx context.Context, c *http.Client, at netip.AddrPort, name string) ([
 	}
 	defer response.Body.Close()
 	data, err := io.ReadAll(response.Body)
-	if err == nil && response.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s: %s", response.Status, bytes.TrimSpace(data))
+	switch {
+	case err != nil:
+		return nil, err
+	case response.StatusCode == http.StatusServiceUnavailable:
+		return nil, fmt.Errorf("%w: %s", errUnavailable, bytes.TrimSpace(data))
+	case response.StatusCode != http.StatusOK:
+		return nil, fmt.Errorf("%s: %s", response.Status, bytes.TrimSpace(data))
 	}
-	return data, err
+	return data, nil
 }

@@ -1,0 +1,100 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// A setup says how the hosts of a cluster work.
+type setup struct {
+	Films     string // the folder from which hosts in their own processes read the films again
+	Placement bool   // hosts copy and delete films
+}
+
+type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
+
+// A starter starts the hosts, and returns a dialer for viewers.
+type starter func(ctx context.Context, how setup, films []film) (dial dialer, stop func() error, err error)
+
+// A cluster is three running hosts as their viewers see them.
+type cluster struct {
+	dial dialer
+	stop func() error
+
+	admitted atomic.Int32 // viewers whose film has begun
+	lost     atomic.Int32 // viewers who were turned away
+
+	mu     sync.Mutex
+	broken []error // why films have broken off
+}
+
+// startCluster starts the hosts, and waits until each knows what all others hold.
+func startCluster(ctx context.Context, start starter, how setup, films []film) (*cluster, error) {
+	dial, stop, err := start(ctx, how, films)
+	if err != nil {
+		return nil, err
+	}
+	c := &cluster{dial: dial, stop: stop}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	for {
+		if _, err = c.states(ctx); err == nil {
+			return c, nil
+		}
+		select {
+		case <-time.After(period / 4):
+		case <-ctx.Done():
+			return nil, errors.Join(fmt.Errorf("the hosts did not start in time: %w", err), stop())
+		}
+	}
+}
+
+// states asks all hosts what they hold.
+func (c *cluster) states(ctx context.Context) (list []state, err error) {
+	for i := range hosts {
+		at := netip.AddrPortFrom(hostAddr(i), statePort)
+		st := state{}
+		client := c.client(at)
+		text, err := get(ctx, client, at, "")
+		client.CloseIdleConnections()
+		if err == nil {
+			err = json.Unmarshal(text, &st)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("%v: %w", at, err)
+		}
+		list = append(list, st)
+	}
+	return list, nil
+}
+
+// fileTimeout is how long a viewer waits for a file.
+const fileTimeout = 20 * time.Second
+
+// client returns an HTTP client that always connects to this port of a host.
+func (c *cluster) client(at netip.AddrPort) *http.Client {
+	return &http.Client{Timeout: fileTimeout, Transport: &http.Transport{
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return c.dial(ctx, at) },
+	}}
+}
+
+func (c *cluster) recordFailure(err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.broken = append(c.broken, err)
+}
+
+// failure returns why films have broken off, or nil if none has.
+func (c *cluster) failure() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return errors.Join(c.broken...)
+}
