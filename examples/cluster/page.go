@@ -39,6 +39,8 @@ func showPage(ctx context.Context, out io.Writer, build builder, o *options, ln 
 	go server.Serve(ln)
 	fmt.Fprintf(out, "\nThe cluster runs under load until you press Ctrl-C. Open its page in a browser:\n\n")
 	fmt.Fprintf(out, "    http://%s/#key=%s\n", ln.Addr(), p.secret)
+	fmt.Fprintf(out, "\nOr open its console, which works by keyboard, by one switch, or by head movements:\n\n")
+	fmt.Fprintf(out, "    http://%s/console/#key=%s\n", ln.Addr(), p.secret)
 	if err := c.runLoad(ctx); !errors.Is(err, errInterrupted) {
 		return err
 	}

@@ -11,7 +11,9 @@
 // Like all of lb, the package uses neither network nor clock. Copying is up to the application.
 //
 // Early copies and late deletions follow Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
-// Servers" (ICDCS 1997). The package leaves out the migration of running streams, since a connection cannot move.
+// Servers" (ICDCS 1997). The package leaves out their goal, revenue: they give each request a price, and a central
+// planner repeatedly takes the film and server that earn most. Plan minimizes refused connections instead. Running
+// streams do not migrate, which the authors reject, too.
 package placement
 
 import (

@@ -4,8 +4,11 @@
 // A [Registry] holds a host's resources by name, each with a [Meter] that measures its use
 // and capacity, and a [Model] that smooths or forecasts the use. It publishes them in the
 // host's reports: the four of lb.Resources in their own fields, others by name, which policies
-// find in lb.Host.NamedResources. The registry and its models follow "Resource Management for Responsive Web
-// Computing". The package leaves out reservations, and the scheduling of tasks with deadlines.
+// find in lb.Host.NamedResources.
+//
+// The registry and its models follow Bestavros, Chen, Crovella, Heddaya, Sclaroff and Cowie, "Resource Management for
+// Responsive Web Computing" (1996). That paper also proposes a registry of tasks, caching and replication, and
+// guarantees from the network, which the package leaves out.
 //
 // [Registry.LoadFactor] divides what one connection needs of each resource by what is left, and takes the largest
 // result (Venkatasubramanian and Ramanathan, Load Management in Distributed Video Servers, ICDCS 1997).

@@ -3,9 +3,9 @@
 //
 //	go http.ListenAndServe("127.0.0.1:6090", admin.Handler(n))
 //
-// The page's console can be used by head movements, after "A Customizable Camera-based Human Computer Interaction System
-// Allowing People With Disabilities Autonomous Hands Free Navigation of Multiple Computing Task". It leaves out the
-// control of other programs.
+// The page's console can be used by head movements, after Akram, Tiberii and Betke, "A Customizable Camera-based Human
+// Computer Interaction System Allowing People With Disabilities Autonomous Hands Free Navigation of Multiple Computing
+// Tasks" (2006). It leaves out the control of other programs.
 package admin
 
 import (

@@ -5,8 +5,9 @@
 // Both are static files that use the router's API at the same address. They load nothing
 // from elsewhere.
 //
-// The console follows "A Customizable Camera-based Human Computer Interaction System Allowing People With Disabilities
-// Autonomous Hands Free Navigation of Multiple Computing Task". It leaves out the control of other programs.
+// The console follows Akram, Tiberii and Betke, "A Customizable Camera-based Human Computer Interaction System Allowing
+// People With Disabilities Autonomous Hands Free Navigation of Multiple Computing Tasks" (2006). It leaves out the
+// control of other programs.
 package page
 
 import (

@@ -24,8 +24,8 @@ type strategy struct {
 	every float64
 }
 
-// strategies has all of them. P1 to P4 are those of Venkatasubramanian and Ramanathan, and
-// all send viewers to the holder with the least load factor.
+// strategies has all of them. P1 to P4 are our reading of those of Venkatasubramanian and Ramanathan, whose
+// slides do not define them. All four send viewers to the holder with the least load factor.
 var strategies = map[string]func(*world) strategy{
 	// P1 copies on demand, and replaces the title that has not been watched for the longest
 	// time.
