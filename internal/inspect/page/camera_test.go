@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"math"
+	"slices"
 	"testing"
 
 	"github.com/chromedp/chromedp"
@@ -50,18 +51,109 @@ func testPointer(t *testing.T, b *browser) {
 	}
 }
 
-// With the pointer, changes need a step: the head returns to the middle, leans, and stays still.
-func testPointerCareful(t *testing.T, b *browser) {
-	tab := b.console(t, "pointer", "{}")
-	presses := tab.play(&video{seconds: 17, across: 3, down: 2, aim: along([]headPosition{
-		{1, 0, .5}, {1.5, 1, .5}, {2, .5, 0}, {2.5, .5, 1}, {3, 0, 0}, {3.5, 1, 1}, {4, .5, .5},
-		{5, .5, .1}, {7, .9, .5}, {9, .5, .1}, // Hosts, h3, Drain
-		{11, .5, .5}, {12.5, .5, 1}, {13, .5, .5}, // Yes
-	})})
-	require.Len(t, presses, 4)
-	require.Greater(t, presses[3].At, 15.0, "keeping still after the step")
-	tab.awaitTitle("h3 is draining.")
-	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
+// A user sits in front of the camera, sees the screen, and presses tiles with the head alone.
+type user struct {
+	*tab
+	input string
+	film  video          // what the camera has seen last
+	stops []headPosition // of the head so far
+}
+
+// sitDown lets a user join a console. With the pointer, the user first looks to all sides.
+func sitDown(tab *tab, input string) *user {
+	u := &user{tab: tab, input: input, film: video{across: 6, down: 6}}
+	if input == "pointer" {
+		u.move(6, headPosition{1, 0, .5}, headPosition{1.5, 1, .5}, headPosition{2, .5, 0}, headPosition{2.5, .5, 1}, headPosition{3, .5, .5})
+	} else {
+		u.move(1)
+	}
+	return u
+}
+
+// move shows the camera the next seconds, and returns the presses. The times of the stops count from now.
+func (u *user) move(seconds float64, stops ...headPosition) []press {
+	u.Helper()
+	f := u.film
+	f.from = f.seconds
+	f.seconds += seconds
+	for _, s := range stops {
+		s.at += f.from
+		u.stops = append(u.stops, s)
+	}
+	f.aim = along(u.stops)
+	u.film = f
+	return u.play(&f)
+}
+
+// placeOf returns the middle of an element, from 0 to 1.
+func (u *user) placeOf(element string) (x, y float64) {
+	u.Helper()
+	at := value[[2]float64](u.tab, "(r => [(r.left + r.right) / 2 / innerWidth, (r.top + r.bottom) / 2 / innerHeight])("+element+".getBoundingClientRect())")
+	return at[0], at[1]
+}
+
+// choose presses the tile with this name, and no other.
+func (u *user) choose(name string) {
+	u.Helper()
+	tile := fmt.Sprintf(tileNamed, quote(name)) + ".parentNode"
+	x, y := u.placeOf(tile)
+	var presses []press
+	if u.input == "pointer" {
+		presses = u.move(2.5, headPosition{0, .5, .5}, headPosition{.5, x, y})
+	} else {
+		for leans := 0; !value[bool](u.tab, tile+".matches('.selected')"); leans++ {
+			require.Less(u, leans, 4, "the way to %s", name)
+			u.leanTowards(x, y)
+		}
+		presses = u.move(2.5)
+	}
+	require.Len(u, presses, 1, name)
+	require.Equal(u, name, presses[0].Name)
+}
+
+// leanTowards leans once, from the selected tile towards a place, and comes back.
+func (u *user) leanTowards(x, y float64) {
+	u.Helper()
+	fromX, fromY := u.placeOf("(document.querySelector('.selected') ?? document.querySelector('#board'))")
+	lean := headPosition{0, .5, .5 + math.Copysign(.5, y-fromY)}
+	if math.Abs(x-fromX) > math.Abs(y-fromY) {
+		lean = headPosition{0, .5 + math.Copysign(.5, x-fromX), .5}
+	}
+	require.Empty(u, u.move(1.5, lean, headPosition{.4, .5, .5}))
+}
+
+// follow presses the marked tile of a sequence until that is over.
+func (u *user) follow(name string) {
+	u.Helper()
+	for presses := 0; slices.Contains(u.tileNames(), name); presses++ {
+		require.Less(u, presses, 6, "a sequence must not be a chore")
+		u.choose(name)
+	}
+}
+
+// By the camera alone, a user lets the console rest, wakes it, and drains a host.
+func testRestWakeDrain(t *testing.T, b *browser) {
+	for _, input := range []string{"pointer", "steps"} {
+		t.Run(input, func(t *testing.T) {
+			t.Parallel()
+			tab := b.console(t, input, "{}")
+			tab.do(chromedp.EmulateViewport(1280, 720))
+			u := sitDown(tab, input)
+			u.choose("Rest")
+			u.choose("Wake up")
+			u.choose("·") // by mistake
+			tab.awaitTitle("Resting")
+			require.Contains(t, value[string](tab, "document.body.innerText"), "1 of 6")
+			u.follow("Wake up")
+			tab.awaitTitle("4 of 4 hosts up")
+			u.choose("Hosts")
+			u.choose("h3")
+			u.choose("Drain")
+			u.follow("Yes, drain h3")
+			tab.awaitTitle("h3 is draining.")
+			require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
+		})
+	}
 }
 
 // leaning moves the head to each place and back within 0.8 s.
@@ -87,17 +179,18 @@ func testSteps(t *testing.T, b *browser) {
 		{5, 1, .5},    // h3; then a hand comes
 		{8.2, 1, .5},  // h3 again
 		{12.2, .5, 0}, // Drain
-		{16.2, .5, 1}, // Yes
 	}
 	for seed := range *videos {
 		t.Run(fmt.Sprint("video ", seed), func(t *testing.T) {
 			t.Parallel()
-			f := &video{seconds: 21, across: 6, down: 6, aim: leaning(leans), hand: [2]float64{6.2, 7.6}, rough: true, seed: seed}
+			f := &video{seconds: 17, across: 6, down: 6, aim: leaning(leans), hand: [2]float64{6.2, 7.6}, rough: true, seed: seed}
 			tab := b.console(t, "steps", "{}")
 			presses := tab.play(f)
+			require.Len(t, presses, 3)
+			u := &user{tab: tab, input: "steps", film: *f}
+			u.follow("Yes, drain h3")
 			tab.awaitTitle("h3 is draining.")
 			require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
-			require.Len(t, presses, 4)
 			for _, p := range presses {
 				require.False(t, p.At > f.hand[0]+.1 && p.At < f.hand[1], "pressed while the face was hidden")
 			}

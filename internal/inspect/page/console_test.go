@@ -3,6 +3,7 @@ package page
 import (
 	"fmt"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -146,6 +147,51 @@ func testNoForecasts(t *testing.T, b *browser) {
 func (t *tab) tileNames() []string {
 	t.Helper()
 	return value[[]string](t, "Array.from(document.querySelectorAll('#board button span'), e => e.textContent)")
+}
+
+// A tab without the key says so before the user tries to drain, and takes the key from its address bar.
+func testConsoleWithoutKey(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
+	tab.wait("document.querySelector('#text').textContent.includes('This tab lacks the key')")
+	for _, name := range []string{"Hosts", "h3", "Drain"} {
+		tab.pressTile(name)
+	}
+	tab.wait("document.querySelector('#text').textContent.includes('" + tab.url + "/console/#key=')")
+
+	value[any](tab, "location.hash = 'key="+secret+"'; null")
+	tab.awaitTitle("4 of 4 hosts up")
+	for _, name := range []string{"Hosts", "h3", "Drain", "Yes, drain h3"} {
+		tab.pressTile(name)
+	}
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
+
+	tab.do(chromedp.Navigate(tab.url))
+	tab.wait("document.querySelector('#console').href === '" + tab.url + "/console/#key=" + secret + "'") // it works in a new tab
+}
+
+// The selection is visible also while the keyboard's focus is elsewhere.
+func testConsoleWithoutFocus(t *testing.T, b *browser) {
+	tab := b.console(t, "steps", "{}")
+	value[any](tab, "import('/console/board.js').then(board => { board.move(0, -1); document.activeElement.blur() })")
+	require.Equal(t, []string{"Hosts"}, value[[]string](tab, `[...document.querySelectorAll('button')]
+		.filter(b => getComputedStyle(b).outlineStyle !== 'none').map(b => b.firstChild.textContent)`))
+}
+
+// Each event names the hosts that report it. Those that do not fit are on the next screens.
+func testConsoleEvents(t *testing.T, b *browser) {
+	tab := b.console(t, "hands", "{size: 'large'}")
+	tab.do(chromedp.EmulateViewport(360, 500))
+	tab.pressTile("More")
+	tab.pressTile("Events")
+	require.Contains(t, tab.tileNames(), "More")
+	read := func() string { return value[string](tab, "document.querySelector('#text').innerText") + "\n" }
+	all := read()
+	for slices.Contains(tab.tileNames(), "More") {
+		tab.pressTile("More")
+		all += read()
+	}
+	require.Regexp(t, `(?s)h1: a report has another key.*h1: a host is back.*h1, h2, h4: a host is silent.*h1, h2: a host has joined`, all)
 }
 
 // From five tiles the console learns the right speed.

@@ -42,7 +42,7 @@ func testDashboard(t *testing.T, b *browser) {
 	require.Regexp(t, `^4 hosts up, \d+ connections$`, value[string](tab, "document.querySelector('#headline').textContent"))
 	require.True(t, value[bool](tab, "document.querySelector('#find').hidden"), "without the secret nobody asks for clients")
 
-	tab.do(chromedp.Navigate(tab.url+"/#key=old"), chromedp.Reload())
+	tab.do(chromedp.Navigate(tab.url + "/#key=old"))
 	tab.wait("document.querySelector('#access').textContent.startsWith('Only figures are shown here')")
 
 	tab.silence("h2")
@@ -121,7 +121,13 @@ func TestPages(t *testing.T) {
 		"console keeps settings": testConsoleSettings,
 		"console without camera": testConsoleWithoutCamera,
 		"console by pointer":     testPointer,
-		"pointer, then a step":   testPointerCareful,
+		"rest, wake and drain":   testRestWakeDrain,
+		"aimless movements":      testAimless,
+		"confirmations":          testConfirmation,
+		"console without key":    testConsoleWithoutKey,
+		"console without focus":  testConsoleWithoutFocus,
+		"console's events":       testConsoleEvents,
+		"console is not clipped": testConsoleFits,
 		"away and back":          testAbsence,
 		"console is tried":       testConsoleTry,
 		"console in trouble":     testConsoleTrouble,

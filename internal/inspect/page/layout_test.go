@@ -2,12 +2,15 @@ package page
 
 import (
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
@@ -33,6 +36,52 @@ func testSizes(t *testing.T, b *browser) {
 				.filter(e => e.scrollWidth > e.clientWidth && e.clientWidth).map(e => e.outerHTML.slice(0, 200))`), "%s on a %s", p.name, size.name)
 			if *look != "" {
 				tab.saveScreenshot(p.name + "-" + size.name)
+			}
+		}
+	}
+}
+
+// showCamera puts the camera's picture and its longest usual message on the screen, in a browser that has no camera.
+const showCamera = `document.querySelector('#picture').hidden = false
+	document.querySelector('#camera p').textContent = 'Stay on a tile to press it'; null`
+
+// clipped lists the elements of the console whose content is cut off, or lies under a tile.
+const clipped = `[...document.querySelectorAll('button, #middle, #text')].filter(box => {
+	const range = document.createRange()
+	range.selectNodeContents(box)
+	const inner = range.getBoundingClientRect(), outer = box.getBoundingClientRect()
+	const sticksOut = inner.top < outer.top - 1 || inner.bottom > outer.bottom + 1 || inner.left < outer.left - 1 || inner.right > outer.right + 1
+	const isCovered = [...document.querySelectorAll('button')].filter(b => b !== box).map(b => b.getBoundingClientRect())
+		.some(r => r.top < inner.bottom && r.bottom > inner.top && r.left < inner.right && r.right > inner.left)
+	return inner.height && (sticksOut || isCovered)
+}).map(box => box.innerText)`
+
+// On a small laptop, all of each screen is visible, with tiles of each size.
+func testConsoleFits(t *testing.T, b *browser) {
+	for _, size := range []string{"large", "medium", "small"} {
+		tab := b.console(t, "pointer", "{size: '"+size+"'}")
+		tab.do(chromedp.EmulateViewport(1280, 720))
+		for _, route := range []string{
+			"Rest", "Hosts > h3 > Drain", "Hosts > h3 > How it is", "Connections > h2 > 198.18.0.9:41000", "Events", "Forecast > web on h1",
+			"My way > Input > Hands", "My way > Start over", "My way > Try it" + strings.Repeat(" > Here", 5), "no key",
+		} {
+			tab.do(chromedp.Navigate(tab.url + "/console/?input=pointer"))
+			tab.awaitTitle("4 of 4 hosts up")
+			if route == "no key" {
+				value[any](tab, "sessionStorage.clear(); null")
+				route = "Hosts > Back > Hosts > h3 > Drain"
+			}
+			tab.wait("document.querySelector('#camera p').textContent")
+			value[any](tab, showCamera)
+			for i, name := range strings.Split(route, " > ") {
+				for !slices.Contains(tab.tileNames(), name) {
+					tab.pressTile("More")
+				}
+				tab.pressTile(name)
+				if *look != "" {
+					tab.saveScreenshot(fmt.Sprintf("%s-%s-%d", size, strings.ReplaceAll(route, " > ", "-"), i))
+				}
+				assert.Empty(t, value[[]string](tab, clipped), "%s tiles, %s: after %s", size, route, name)
 			}
 		}
 	}

@@ -22,7 +22,8 @@ const (
 
 // A video shows a head with given movements to a camera.
 type video struct {
-	seconds float64
+	from    float64 // when it begins; with 0 the console has not seen the user yet
+	seconds float64 // when it ends
 	across  float64 // how far the head moves to each side, in pixels of 320 x 240
 	down    float64
 	aim     func(t float64) (u, v float64) // where it points to at a time: 0 to 1 from the top left, as the person sees it
@@ -147,22 +148,24 @@ func (f *video) frame(n int) *image.Gray {
 
 // play shows a video to the console. Each picture comes as soon as the last one has been processed, so the result does
 // not depend on the machine's speed. It shows only a third of the pictures, like a camera in a dark room.
-const play = `async frames => {
+const play = `async (first, frames) => {
 	const [{createFrameHandler}, console] = await Promise.all([import('/console/camera.js'), import('/console/screens.js')])
-	const look = createFrameHandler(), canvas = new OffscreenCanvas(320, 240).getContext('2d', {willReadFrequently: true})
+	if (first === 0) window.look = createFrameHandler()
+	const canvas = new OffscreenCanvas(320, 240).getContext('2d', {willReadFrequently: true})
 	const step = 3, count = 15
-	const strip = async n => createImageBitmap(await (await fetch('/video/?first=' + n + '&count=' + count + '&step=' + step)).blob())
+	const strip = async n => createImageBitmap(await (await fetch('/video/?first=' + n + '&count=' + Math.min(count, Math.ceil((frames - n) / step)) + '&step=' + step)).blob())
 	const seen = {Presses: [], Work: []}
-	let at = 0, now, next = strip(0)
-	addEventListener('click', e => {
+	let at = 0, now, next = strip(first)
+	const notePress = e => {
 		const r = e.target.getBoundingClientRect()
 		seen.Presses.push({At: at, Name: e.target.querySelector('span').textContent, U: (r.left + r.right) / 2 / innerWidth, V: (r.top + r.bottom) / 2 / innerHeight})
-	}, true)
-	for (let n = 0; n < frames; n += step) {
-		const i = n / step % count
+	}
+	addEventListener('click', notePress, true)
+	for (let n = first; n < frames; n += step) {
+		const i = (n - first) / step % count
 		if (i === 0) {
 			now = await next
-			next = strip(n + count * step)
+			if (n + count * step < frames) next = strip(n + count * step)
 		}
 		at = n / 30
 		const begin = performance.now()
@@ -171,6 +174,7 @@ const play = `async frames => {
 		seen.Work.push(performance.now() - begin)
 		while (console.loading) await new Promise(done => setTimeout(done, 2))
 	}
+	removeEventListener('click', notePress, true)
 	return seen
 }`
 
@@ -191,9 +195,11 @@ type press struct {
 func (t *tab) play(f *video) []press {
 	t.Helper()
 	t.setVideo(f)
-	s := value[playResult](t, fmt.Sprintf("(%s)(%d)", play, int(f.seconds*fps)))
+	s := value[playResult](t, fmt.Sprintf("(%s)(%d, %d)", play, int(f.from*fps), int(f.seconds*fps)))
 	slices.Sort(s.Work)
-	t.Logf("work for a picture: median %.1f ms, 95 %% within %.1f ms", s.Work[len(s.Work)/2], s.Work[len(s.Work)*95/100])
+	if f.from == 0 {
+		t.Logf("work for a picture: median %.1f ms, 95 %% within %.1f ms", s.Work[len(s.Work)/2], s.Work[len(s.Work)*95/100])
+	}
 	for _, p := range s.Presses {
 		t.Logf("%.1f s: %s at %.2f, %.2f", p.At, p.Name, p.U, p.V)
 	}

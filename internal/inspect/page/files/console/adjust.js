@@ -1,9 +1,10 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
-import {again, home, open} from './screens.js'
+import {again, home, open, replace} from './screens.js'
 import {listen} from './inputs.js'
 import {practise} from './practice.js'
-import {resetSettings, saveSettings, settings} from './settings.js'
+import {confirmation} from './sequence.js'
+import {isCamera, resetSettings, saveSettings, settings, usesCamera} from './settings.js'
 import {tasks} from './tasks.js'
 
 const inputs = {
@@ -13,11 +14,31 @@ const inputs = {
   pointer: {name: 'Camera, by pointer', note: 'Look to a tile, stay to press'},
 }
 
-const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press() {
-  saveSettings({input})
-  listen()
+const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press: () => choose(input)}))
+
+// choose changes the input, and lets the user try it. It asks before it switches the camera off, since the
+// user may have no other way to switch it on again.
+function choose(input) {
+  const change = () => {
+    saveSettings({input})
+    listen()
+  }
+  if (usesCamera() && !isCamera(input)) {
+    const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
+    return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))
+  }
+  change()
   open(practise)
-}}))
+}
+
+function startOver() {
+  const forget = () => {
+    resetSettings()
+    listen()
+    open(home)
+  }
+  return confirmation('Forget your settings?', usesCamera() ? 'That switches the camera off.' : '', {name: 'Yes, forget', press: forget})
+}
 
 // welcome is the first screen for new users. Its tiles light up in turn, so one key is enough.
 export const welcome = () => ({title: 'How do you want to work?', text: 'Press any key when your choice is lit', items: choices()})
@@ -30,11 +51,11 @@ export function screen() {
   return {title: 'My way', items: [
     {name: 'Input', note: inputs[settings.input]?.name, press: () => open(() => ({title: 'How do you want to work?', items: choices()}))},
     ...speed ? [{name: 'Speed', note: seconds(settings[speed[0]]), press: () => open(() => amount(...speed, seconds, 1.2, 'Faster', 'Slower'))}] : [],
-    ...['steps', 'pointer'].includes(settings.input) ? [{name: 'Movement', note: 'How far you lean', press: () => open(() => amount('range', 'Your head moves by', v => plural(Math.round(v), 'pixel'), 1.25, 'Smaller', 'Larger'))}] : [],
+    ...usesCamera() ? [{name: 'Movement', note: 'How far you lean', press: () => open(() => amount('range', 'Your head moves by', v => plural(Math.round(v), 'pixel'), 1.25, 'Smaller', 'Larger'))}] : [],
     {name: 'Tiles', note: settings.size, press: () => open(() => ({title: 'How large?', text: settings.size, items: ['large', 'medium', 'small'].map(size => ({name: size, press() { saveSettings({size}); again() }}))}))},
     {name: 'Tasks', note: 'Which, in what order', press: () => open(arrange)},
     {name: 'Try it', note: 'Half a minute', press: () => open(practise)},
-    {name: 'Start over', note: 'Forget all this', press: () => open(() => ({careful: true, title: 'Forget your settings?', items: [{name: 'Yes, forget', press() { resetSettings(); listen(); open(home) }}]}))},
+    {name: 'Start over', note: 'Forget all this', press: () => open(startOver)},
   ]}
 }
 

@@ -5,86 +5,128 @@ import {make} from '../words.js'
 import {settings} from './settings.js'
 
 const sizes = {large: [2, 2], medium: [3, 3], small: [5, 3]}
-const board = document.querySelector('#board'), middle = document.querySelector('#middle')
+const board = document.querySelector('#board'), middle = document.querySelector('#middle'), text = document.querySelector('#text')
 
 let tiles = [] // each {button, x, y}, x and y in columns and rows
 let columns, rows, pressed // pressed: the place of the last pressed tile
 
 export let shown = 0 // counts screens, so that inputs notice a new one
-export let careful = false // the screen asks for a confirmation of a change
 export let selectedAt = 0 // when the current tile was selected
-board.addEventListener('focusin', () => { selectedAt = performance.now() })
 
-// show shows a screen: {title, text, items, wide, careful}. An item is {name, note, press}. text is
-// a string or an element; on a wide screen it fills all rows but the last. Items are as close to
-// the middle as possible, so most need only one step. back is also an item, always in the last
-// corner. The item of a careful screen is away from the tile that led there.
+// show shows a screen, and the item that leads back from it. A screen has a title, and is of one of three kinds:
+//
+//   - {text, items, careful} has a short text in the middle, and a tile for each item. If it is careful, its item is
+//     away from the tile that led here.
+//   - {paragraphs} is wide: these elements fill all rows but the last.
+//   - {text, drawn, others} has the item drawn at a random place, and the item others everywhere else. The place of
+//     the tile that led here stays empty, and there is no way back.
+//
+// An item is {name, note, look, press}. If not all items or paragraphs fit, a tile gives the rest to screen.more.
 export function show(screen, back) {
   [columns, rows] = sizes[settings.size]
-  const center = {x: (columns - 1) / 2, y: (rows - 1) / 2}
-  let places = Array.from({length: columns * rows}, (_, i) => ({x: i % columns, y: Math.floor(i / columns)}))
-  const corner = places.pop()
-  if (screen.wide) places = places.filter(p => p.y === rows - 1)
-  places = places.filter(p => distance(p, center)).sort((a, b) => distance(a, center) - distance(b, center))
-  if (screen.careful && pressed) places.sort((a, b) => Math.min(2, distance(b, pressed)) - Math.min(2, distance(a, pressed)))
-  const items = page(screen.items ?? [], places.length, screen)
-  const taken = places.slice(0, items.length).sort((a, b) => a.y - b.y || a.x - b.x)
-  tiles = items.map((item, i) => tile(item, taken[i]))
-  if (back) tiles.push(tile(back, corner))
   board.dataset.size = settings.size
-  board.dataset.wide = !!screen.wide
+  board.dataset.wide = !!screen.paragraphs
   board.style.setProperty('--columns', columns)
   board.style.setProperty('--rows', rows)
   middle.querySelector('h1').textContent = screen.title
-  middle.querySelector('#text').replaceChildren(screen.text ?? '')
+  text.replaceChildren(...screen.paragraphs ?? [screen.text ?? ''])
+  tiles = screen.drawn ? drawTiles(screen) : arrangeTiles(screen, back)
   board.replaceChildren(middle, ...tiles.map(t => t.button))
-  careful = !!screen.careful
   shown++
-  middle.focus()
+  select(middle)
+}
+
+const center = () => ({x: (columns - 1) / 2, y: (rows - 1) / 2})
+
+// allPlaces returns the places for tiles, row by row.
+const allPlaces = () => Array.from({length: columns * rows}, (_, i) => ({x: i % columns, y: Math.floor(i / columns)}))
+  .filter(p => distance(p, center()) > 0)
+
+// countDrawnPlaces returns among how many places a screen's item is drawn.
+export const countDrawnPlaces = () => allPlaces().length - 1
+
+function drawTiles({drawn, others}) {
+  const places = allPlaces().filter(p => distance(p, pressed) > 0)
+  const lucky = Math.floor(Math.random() * places.length)
+  return places.map((place, i) => tile(i === lucky ? drawn : others, place))
+}
+
+// arrangeTiles puts the items as close to the middle as possible, so that most need only one step. back is always in
+// the last corner.
+function arrangeTiles(screen, back) {
+  let places = allPlaces()
+  const corner = places.pop()
+  if (screen.paragraphs) places = places.filter(p => p.y === rows - 1)
+  places.sort((a, b) => distance(a, center()) - distance(b, center()))
+  if (screen.careful && pressed) places.sort((a, b) => Math.min(2, distance(b, pressed)) - Math.min(2, distance(a, pressed)))
+  const items = screen.paragraphs ? pageParagraphs(screen) : pageItems(screen, places.length)
+  const taken = places.slice(0, items.length).sort((a, b) => a.y - b.y || a.x - b.x)
+  return [...items.map((item, i) => tile(item, taken[i])), ...back ? [tile(back, corner)] : []]
 }
 
 const distance = (a, b) => Math.hypot(a.x - b.x, a.y - b.y)
 
-// page returns as many items as there are places. "More" leads to the rest.
-function page(items, places, screen) {
+const more = (screen, rest) => ({name: 'More', press: () => screen.more({...screen, ...rest})})
+
+// pageItems returns as many items as there are places. "More" leads to the rest.
+function pageItems(screen, places) {
+  const {items} = screen
   if (items.length <= places) return items
   const here = places - 1
-  const more = {name: 'More', press: () => screen.more({...screen, items: items.slice(here)})}
-  return [...items.slice(0, here), more]
+  return [...items.slice(0, here), more(screen, {items: items.slice(here)})]
+}
+
+// pageParagraphs removes the paragraphs that do not fit, since a head cannot scroll. It returns the item that leads to
+// them, if there are any.
+function pageParagraphs(screen) {
+  const {bottom} = text.getBoundingClientRect()
+  const here = screen.paragraphs.findIndex((p, i) => i > 0 && p.getBoundingClientRect().bottom > bottom)
+  if (here < 0) return []
+  text.replaceChildren(...screen.paragraphs.slice(0, here))
+  return [more(screen, {paragraphs: screen.paragraphs.slice(here)})]
 }
 
 function tile(item, place) {
-  const button = make('button', {}, make('span', {}, item.name), item.note ? make('small', {}, item.note) : '')
+  const button = make('button', {className: item.look ?? ''}, make('span', {}, item.name), item.note ? make('small', {}, item.note) : '')
   button.style.gridArea = `${place.y + 1} / ${place.x + 1}`
   button.onclick = () => { pressed = place; item.press() }
   return {button, ...place}
 }
 
-const focussed = () => tiles.find(t => t.button === document.activeElement)
+const selected = () => tiles.find(t => t.button.classList.contains('selected'))
+
+// select selects a tile's button, or the middle for none. The focus follows, but cannot show the selection: a browser
+// hides it while another window is active, and a user of the camera cannot click to change that.
+function select(element) {
+  for (const t of tiles) t.button.classList.toggle('selected', t.button === element)
+  selectedAt = performance.now()
+  element.focus()
+}
+board.addEventListener('focusin', e => select(e.target)) // by Tab, or by a click
 
 // at selects the tile at a point of the window, or none. It returns whether the selection has changed.
 export function at(x, y) {
-  const e = document.elementFromPoint(x, y)?.closest('button') ?? middle
-  if (e === document.activeElement) return false
-  e.focus()
+  const button = document.elementFromPoint(x, y)?.closest('button') ?? undefined
+  if (button === selected()?.button) return false
+  select(button ?? middle)
   return true
 }
 
 // move selects the next tile in a direction, if there is one.
 export function move(dx, dy) {
-  const from = focussed() ?? {x: (columns - 1) / 2, y: (rows - 1) / 2 - (board.dataset.wide === 'true' ? 1 : 0)}
+  const from = selected() ?? {x: (columns - 1) / 2, y: (rows - 1) / 2 - (board.dataset.wide === 'true' ? 1 : 0)}
   const cost = t => {
     const along = (t.x - from.x) * dx + (t.y - from.y) * dy, aside = Math.abs((t.x - from.x) * dy) + Math.abs((t.y - from.y) * dx)
     return along > 0 ? along + 2 * aside : Infinity
   }
   const best = tiles.reduce((a, b) => cost(b) < cost(a) ? b : a, tiles[0])
-  if (best && cost(best) < Infinity) best.button.focus()
+  if (best && cost(best) < Infinity) select(best.button)
 }
 
 // next selects the next tile.
-export const next = () => tiles[(tiles.indexOf(focussed()) + 1) % tiles.length]?.button.focus()
+export const next = () => select(tiles[(tiles.indexOf(selected()) + 1) % tiles.length]?.button ?? middle)
 
-export const press = () => focussed()?.button.click()
+export const press = () => selected()?.button.click()
 
 // fill shows how soon the selected tile is pressed, from 0 to 1.
-export const fill = share => focussed()?.button.style.setProperty('--fill', share)
+export const fill = share => selected()?.button.style.setProperty('--fill', share)

@@ -68,8 +68,7 @@ function explainError(error) {
 }
 
 // createFrameHandler returns a function that processes each picture, from its pixels and its time in ms.
-export function createFrameHandler() {
-  const tracker = new Tracker(width, height)
+export function createFrameHandler(tracker = new Tracker(width, height)) {
   const window_ = {...board, at: (u, v) => board.at(u * (innerWidth - 1), v * (innerHeight - 1))}
   let pointer, steps, last = 0, screen, lostSince
   const begin = () => {
@@ -94,13 +93,13 @@ export function createFrameHandler() {
     if (screen !== board.shown) {
       screen = board.shown
       pointer.pause()
-      if (board.careful && settings.input === 'pointer') steps.after(pointer); else steps.dwell.lost()
+      steps.dwell.lost()
     }
     const x = width - tracker.x, y = tracker.y // as in a mirror
     seen.x = [Math.min(seen.x[0], x), Math.max(seen.x[1], x)]
     seen.y = [Math.min(seen.y[0], y), Math.max(seen.y[1], y)]
     point.style.translate = `${x / width * video.clientWidth}px ${y / height * video.clientHeight}px`
-    if (settings.input === 'steps' || board.careful) {
+    if (settings.input === 'steps') {
       dot.hidden = true
       steps.move(x, y, now, dt, settings.hold)
       return say('Lean to a tile, then stay')

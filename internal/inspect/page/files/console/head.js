@@ -67,11 +67,11 @@ export class Steps {
     this.y ??= y
     const dx = x - this.x, dy = y - this.y, side = Math.abs(dx) > Math.abs(dy) ? [Math.sign(dx), 0] : [0, Math.sign(dy)]
     const [sx, sy] = this.out ?? side, far = dx * sx + dy * sy
-    const follow = this.fixed ? 0 : Math.min(1, dt / (this.paused ? .25 : this.out ? 12 : 1.5))
+    const follow = Math.min(1, dt / (this.paused ? .25 : this.out ? 12 : 1.5))
     this.x += dx * follow
     this.y += dy * follow
     if (this.paused) {
-      if (far < this.lean / (this.fixed ? 2 : 4)) this.paused = this.fixed = false
+      if (far < this.lean / 4) this.paused = false
     } else if (this.out && far < this.most / 2) {
       this.out = undefined
       this.paused = true
@@ -90,14 +90,5 @@ export class Steps {
     this.dwell.lost()
     this.out = undefined
     this.paused = true
-  }
-
-  // after takes over from a pointer. The head must first return to the middle of its range.
-  after({x, y}) {
-    this.pause()
-    this.fixed = true
-    this.x = (x.low + x.high) / 2
-    this.y = (y.low + y.high) / 2
-    this.lean = .35 * Math.min(x.span, y.span)
   }
 }

@@ -29,12 +29,11 @@ export function practise() {
 // learn returns suitable settings from the results. Users who pressed wrong tiles get more time. With
 // a switch, tiles are lit for about twice the user's reaction time.
 export function learn({input, scan, dwell, hold}, {missed, waits, moved}) {
-  const within = (least, v, most) => Math.round(Math.max(least, Math.min(most, v)))
   const slower = missed > 1 ? 1.4 : missed ? 1.15 : 0.9
   const wait = waits.toSorted((a, b) => a - b)[waits.length >> 1]
   return {
-    switch: {scan: within(600, Math.max(2 * wait + 300, missed ? scan * slower : 0), 5000)},
-    pointer: {dwell: within(600, dwell * slower, 4000), range: within(3, moved, 20)},
-    steps: {hold: within(1500, hold * slower, 6000), range: within(3, moved, 20)},
+    switch: {scan: Math.max(2 * wait + 300, missed ? scan * slower : 0)},
+    pointer: {dwell: dwell * slower, range: moved},
+    steps: {hold: hold * slower, range: moved},
   }[input] ?? {}
 }

@@ -1,6 +1,6 @@
 // One screen leads to the next, and back.
 import * as board from './board.js'
-import {sentence} from '../words.js'
+import {make, sentence} from '../words.js'
 
 let first // the function that creates the first screen
 let path = [] // functions that create the screens on the way here
@@ -16,7 +16,7 @@ export async function open(screen) {
     const made = await screen()
     if (made) put(made)
   } catch (e) {
-    put({wide: true, title: 'That did not work', text: sentence(e.message), last: {name: 'Try again', press: again}})
+    put({...textScreen('That did not work', sentence(e.message)), last: {name: 'Try again', press: again}})
   }
   loading = false
 }
@@ -32,7 +32,17 @@ export function back() {
 }
 
 // again creates the current screen again.
-export const again = () => open(path.pop())
+export const again = () => replace(path.at(-1))
+
+// replace is like open, but the new screen takes the place of the current one on the way back.
+export function replace(screen) {
+  if (loading) return
+  path.pop()
+  open(screen)
+}
+
+// textScreen returns a screen to read. A paragraph is a string or an element.
+export const textScreen = (title, ...paragraphs) => ({title, paragraphs: paragraphs.map(p => p instanceof Node ? p : make('p', {}, p))})
 
 // home returns the first screen, with a message about what was done.
 export async function home(done) {

@@ -15,8 +15,15 @@ export const settings = {...first, ...JSON.parse(localStorage.getItem('console')
 const asked = new URLSearchParams(location.search).get('input')
 if (['hands', 'switch', 'steps', 'pointer'].includes(asked)) settings.input = asked
 
+export const isCamera = input => ['steps', 'pointer'].includes(input)
+export const usesCamera = () => isCamera(settings.input)
+
+// Beyond these limits an input hardly works, so that its user could not set it back.
+const limits = {scan: [600, 10000], dwell: [600, 4000], hold: [1500, 6000], range: [3, 20]}
+
 export function saveSettings(changes) {
-  Object.assign(settings, changes)
+  for (const [name, value] of Object.entries(changes))
+    settings[name] = name in limits ? Math.max(limits[name][0], Math.min(limits[name][1], value)) : value
   localStorage.setItem('console', JSON.stringify(settings))
 }
 
