@@ -6,6 +6,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -133,10 +134,14 @@ func (r *replay) printChart(out io.Writer) {
 			picture[row(v)][x] = 'o'
 		}
 	}
-	for y, line := range picture {
-		fmt.Fprintf(out, "%9.4g |%s\n", top*float64(rows-1-y)/(rows-1), line)
-	}
 	begin := r.start.Add(time.Duration(from) * r.step)
-	fmt.Fprintf(out, "%10s %s and %d steps of %v: o actual, - forecast, . 95 %% band\n\n", "", begin.Format("2006-01-02 15:04"), columns, r.step)
+	fmt.Fprintf(out, "The %s from %s on. A column is %.0f minutes.\n", r.unit, begin.Format("2006-01-02 15:04"), r.step.Minutes())
+	// The labels are as short as they can be, so that four days of hours fit into 100 columns.
+	decimals := max(0, int(math.Ceil(-math.Log10(top/(rows-1)))))
+	labelWidth := len(strconv.FormatFloat(top, 'f', decimals, 64))
+	for y, line := range picture {
+		fmt.Fprintf(out, "%*.*f|%s\n", labelWidth, decimals, top*float64(rows-1-y)/(rows-1), line)
+	}
+	fmt.Fprint(out, "o what happened   - the forecast   . the band that should contain 95 % of the values\n\n")
 	fmt.Fprintf(out, "%s\n\n", strings.Join(r.caption(), "\n"))
 }

@@ -55,7 +55,7 @@ func TestProgress(t *testing.T) {
 	cancel()
 	var text, asJSON strings.Builder
 	require.ErrorIs(t, run(ctx, "", "", false, &text), context.Canceled)
-	require.Contains(t, text.String(), "learning from the first 28 of ")
+	require.Contains(t, text.String(), "It learns once a week, 5 times")
 	require.ErrorIs(t, run(ctx, "", "", true, &asJSON), context.Canceled)
 	require.Empty(t, asJSON.String())
 }

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"math"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/load/holtwinters"
@@ -20,13 +23,14 @@ const (
 
 // A replay goes through observations day by day.
 type replay struct {
-	seen      []observation
-	unit      string    // of the values, for the plot
-	start     time.Time // midnight before the first one
-	step      time.Duration
-	perDay    int
-	means     []float64 // of the steps; NaN if there are no values
-	series    *forecast.Series
+	seen   []observation
+	unit   string    // of the values, for the plot
+	start  time.Time // midnight before the first one
+	step   time.Duration
+	perDay int
+	means  []float64 // of the steps; NaN if there are no values
+
+	mu        sync.Mutex                  // guards the maps during run
 	forecasts map[int]forecast.Prediction // by number of the step
 	smoothed  map[int]float64
 }
@@ -53,54 +57,88 @@ func newReplay(seen []observation) (*replay, error) {
 	for i, n := range count {
 		r.means[i] /= n // 0/0 is NaN
 	}
-	r.series, err = forecast.NewSeries(r.start, step, historyDays*r.perDay)
-	return r, err
+	return r, nil
 }
 
-// run forecasts each day after the first four weeks, or after the first half if there are fewer than
-// eight weeks. It trains the model once a week, which takes seconds, and says so on progress.
+// run forecasts each day after the first four weeks, or after the first half if there are fewer than eight weeks. It
+// trains a model once a week. That takes seconds, so the weeks run side by side.
 func (r *replay) run(ctx context.Context, progress io.Writer) error {
+	weeks := r.weeks()
+	fmt.Fprintf(progress, "It learns once a week, %d times in all, which takes some seconds.\n\n", len(weeks))
+	errs := make([]error, len(weeks))
+	var all sync.WaitGroup
+	for i, days := range weeks {
+		all.Go(func() { errs[i] = r.forecastWeek(ctx, days) })
+	}
+	all.Wait()
+	return cmp.Or(errs...)
+}
+
+// weeks returns the numbers of the days to forecast, in groups that share a model.
+func (r *replay) weeks() (weeks [][]int) {
 	days := len(r.means) / r.perDay
-	next := 0
-	var m *forecast.Model
-	learned := 0
 	for today := min(28, days/2); today*r.perDay < len(r.means); today++ {
-		midnight := r.start.Add(time.Duration(today) * day)
-		for ; r.seen[next].at.Before(midnight); next++ {
-			if err := r.series.Add(r.seen[next].at, r.seen[next].value); err != nil {
-				return err
-			}
-		}
-		if midnight.Sub(r.seen[next-1].at) > day/2 {
+		known := r.seenBefore(today)
+		if r.midnight(today).Sub(known[len(known)-1].at) > day/2 {
 			continue // the server's data is missing
 		}
-		if m == nil || today-learned >= 7 {
-			fmt.Fprintf(progress, "learning from the first %d of %d days\n", today, days)
-			var err error
-			if m, err = forecast.Learn(ctx, r.series); err != nil {
+		last := len(weeks) - 1
+		if last >= 0 && today-weeks[last][0] < 7 {
+			weeks[last] = append(weeks[last], today)
+		} else {
+			weeks = append(weeks, []int{today})
+		}
+	}
+	return weeks
+}
+
+// midnight returns when a day begins.
+func (r *replay) midnight(today int) time.Time { return r.start.Add(time.Duration(today) * day) }
+
+// seenBefore returns the observations that are known when a day begins.
+func (r *replay) seenBefore(today int) []observation {
+	n, _ := slices.BinarySearchFunc(r.seen, r.midnight(today), func(o observation, t time.Time) int { return o.at.Compare(t) })
+	return r.seen[:n]
+}
+
+// forecastWeek learns a model on the first of the days, and forecasts each day from what was known at its midnight.
+func (r *replay) forecastWeek(ctx context.Context, days []int) error {
+	series, err := forecast.NewSeries(r.start, r.step, historyDays*r.perDay)
+	if err != nil {
+		return err
+	}
+	var model *forecast.Model
+	added := 0
+	for _, today := range days {
+		for _, o := range r.seenBefore(today)[added:] {
+			if err := series.Add(o.at, o.value); err != nil {
 				return err
 			}
-			learned = today
+			added++
 		}
-		if err := r.forecast(m, today*r.perDay); err != nil {
+		if model == nil {
+			if model, err = forecast.Learn(ctx, series); err != nil {
+				return err
+			}
+		}
+		f, err := model.Fit(series)
+		if err != nil {
 			return err
 		}
+		r.record(f, today*r.perDay)
 	}
 	return nil
 }
 
-// forecast forecasts the day that begins with this step.
-func (r *replay) forecast(m *forecast.Model, from int) error {
-	f, err := m.Fit(r.series)
-	if err != nil {
-		return err
-	}
+// record keeps the forecasts for the day that begins with this step.
+func (r *replay) record(f *forecast.Forecast, from int) {
 	smoothed := r.smooth(from)
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	for i := from; i < min(from+r.perDay, len(r.means)); i++ {
 		r.forecasts[i] = f.At(r.start.Add(time.Duration(i) * r.step))
 		r.smoothed[i] = smoothed[i-from]
 	}
-	return nil
 }
 
 // smooth does the same with exponential smoothing of logarithms, trained again each day.
@@ -169,10 +207,9 @@ func (r *replay) result() (out result) {
 	return out
 }
 
-func (r result) print(out io.Writer) {
-	fmt.Fprintf(out, "mean absolute error, one day ahead\n")
-	fmt.Fprintf(out, "  forecast            %10.4g\n", r.MAE.GP)
-	fmt.Fprintf(out, "  Holt-Winters        %10.4g\n", r.MAE.HoltWinters)
-	fmt.Fprintf(out, "  same hour last week %10.4g\n", r.MAE.LastWeek)
-	fmt.Fprintf(out, "inside the 80 %% band %.1f %%, inside the 95 %% band %.1f %%\n", 100*r.Inside.In80, 100*r.Inside.In95)
+func (r result) print(out io.Writer, unit string) {
+	fmt.Fprintf(out, "The mean error one day ahead, in %s; less is better:\n", unit)
+	fmt.Fprintf(out, "  %8.3g  this forecast, which combines a Gaussian process (KISS-GP) with Holt-Winters\n", r.MAE.GP)
+	fmt.Fprintf(out, "  %8.3g  Holt-Winters alone, a common method of smoothing\n", r.MAE.HoltWinters)
+	fmt.Fprintf(out, "  %8.3g  the same hour of the week before\n", r.MAE.LastWeek)
 }

@@ -80,7 +80,7 @@ func TestCheck(t *testing.T) {
 
 // With one choice the fullest host grows with the cluster, and with two it hardly does.
 func TestChoices(t *testing.T) {
-	small := scaling{minBits: 4, maxBits: 10, maxChoices: 2, conns: 1 << 13}
+	small := scaling{minBits: 4, maxBits: 10, stepBits: 6, maxChoices: 2, conns: 1 << 13}
 	picture := filepath.Join(t.TempDir(), "t.svg")
 	var out strings.Builder
 	require.NoError(t, small.run(t.Context(), picture, &out, io.Discard))

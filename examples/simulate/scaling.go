@@ -24,16 +24,17 @@ import (
 // A scaling is the experiment of Byers, Considine and Mitzenmacher: n connections go to n hosts, each of which has
 // one point on a ring or a torus.
 type scaling struct {
-	minBits, maxBits int // n runs from 2^minBits to 2^maxBits, and grows fourfold with each step
+	minBits, maxBits int // n runs from 2^minBits to 2^maxBits
+	stepBits         int // each n is 2^stepBits times the one before
 	maxChoices       int
 	conns            int // the trials for one n have this many connections together
 }
 
 var (
 	// quickScaling takes seconds.
-	quickScaling = scaling{minBits: 4, maxBits: 16, maxChoices: 2, conns: 1 << 18}
+	quickScaling = scaling{minBits: 4, maxBits: 16, stepBits: 3, maxChoices: 2, conns: 1 << 16}
 	// fullScaling takes minutes.
-	fullScaling = scaling{minBits: 8, maxBits: 20, maxChoices: 4, conns: 1 << 21}
+	fullScaling = scaling{minBits: 8, maxBits: 20, stepBits: 2, maxChoices: 4, conns: 1 << 21}
 )
 
 // A scalingPoint is the load of the fullest host, as the mean of several trials.
@@ -50,7 +51,7 @@ var spaceNames = []string{"ring", "torus"}
 // run measures the load of the fullest host, and prints it. It also plots it, unless file is empty.
 func (e scaling) run(ctx context.Context, file string, out, log io.Writer) error {
 	var means []scalingPoint
-	for bits := e.maxBits; bits >= e.minBits; bits -= 2 { // the longest first
+	for bits := e.maxBits; bits >= e.minBits; bits -= e.stepBits { // the longest first
 		for d := 1; d <= e.maxChoices; d++ {
 			for _, space := range []policies.Space{policies.OnRing, policies.OnTorus} {
 				means = append(means, scalingPoint{space: space, bits: bits, d: d})
@@ -123,7 +124,7 @@ func (e scaling) print(out io.Writer, means []scalingPoint) {
 		for d := 1; d <= e.maxChoices; d++ {
 			fmt.Fprintf(table, "\t%s", choicesName(d))
 		}
-		for bits := e.minBits; bits <= e.maxBits; bits += 2 {
+		for bits := e.minBits; bits <= e.maxBits; bits += e.stepBits {
 			fmt.Fprintf(table, "\n%8d", 1<<bits)
 			for d := 1; d <= e.maxChoices; d++ {
 				load := loadAt(means, policies.Space(s), bits, d)
