@@ -48,6 +48,9 @@ func parseObservation(fields []string) (o observation, err error) {
 	for _, layout := range layouts {
 		if o.at, err = time.Parse(layout, fields[0]); err == nil {
 			o.value, err = strconv.ParseFloat(fields[1], 64)
+			if err == nil && !(o.value >= 0) { // NaN too
+				err = fmt.Errorf("value %v: a load is a number from 0", o.value)
+			}
 			return o, err
 		}
 	}

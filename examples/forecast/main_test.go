@@ -67,6 +67,7 @@ func TestBadFiles(t *testing.T) {
 		{"no time", "time,value\nyesterday,1\n", `"yesterday"`},
 		{"no number", "time,value\n2024-01-01,many\n", `"many"`},
 		{"no load", "2024-01-01,1\n2024-01-02,NaN\n2024-01-03,1\n2024-01-04,1\n2024-01-31,1\n", "value NaN"},
+		{"a long gap", "2024-01-01,1\n2024-01-02,1\n2024-01-03,1\n2024-01-04,1\n2024-01-31,1\n", "no day to forecast"},
 		{"monthly", "2024-01-01,1\n2024-02-01,1\n2024-03-01,1\n", "one a day"},
 	}
 	for _, tt := range tests {

@@ -64,6 +64,9 @@ func newReplay(seen []observation) (*replay, error) {
 // trains a model once a week. That takes seconds, so the weeks run side by side.
 func (r *replay) run(ctx context.Context, progress io.Writer) error {
 	weeks := r.weeks()
+	if len(weeks) == 0 {
+		return errors.New("there is no day to forecast: the later days have too many gaps")
+	}
 	fmt.Fprintf(progress, "It learns once a week, %d times in all, which takes some seconds.\n\n", len(weeks))
 	errs := make([]error, len(weeks))
 	var all sync.WaitGroup
