@@ -53,8 +53,10 @@ func (b *browser) open(t *testing.T, width, height int64) *tab {
 	t.Cleanup(server.Close)
 	ctx, cancel := chromedp.NewContext(b.ctx)
 	t.Cleanup(cancel)
-	ctx, cancel = context.WithTimeout(ctx, 3*time.Minute)
-	t.Cleanup(cancel)
+	if deadline, has := t.Deadline(); has { // a tab that hangs then fails its own test, and says where
+		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-10*time.Second))
+		t.Cleanup(cancel)
+	}
 	tab := &tab{t, c, ctx, server.URL}
 	tab.do(chromedp.EmulateViewport(width, height))
 	_, err := chromedp.Call(ctx, emulation.SetFocusEmulationEnabled, emulation.SetFocusEmulationEnabledParams{Enabled: true})

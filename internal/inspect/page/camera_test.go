@@ -96,19 +96,40 @@ func (u *user) placeOf(element string) (x, y float64) {
 func (u *user) choose(name string) {
 	u.Helper()
 	tile := fmt.Sprintf(tileNamed, quote(name)) + ".parentNode"
-	x, y := u.placeOf(tile)
-	var presses []press
-	if u.input == "pointer" {
-		presses = u.move(2.5, headPosition{0, .5, .5}, headPosition{.5, x, y})
-	} else {
-		for leans := 0; !value[bool](u.tab, tile+".matches('.selected')"); leans++ {
-			require.Less(u, leans, 4, "the way to %s", name)
-			u.leanTowards(x, y)
-		}
-		presses = u.move(2.5)
+	press := u.pressByPointer
+	if u.input == "steps" {
+		press = u.pressBySteps
 	}
+	presses := press(tile)
 	require.Len(u, presses, 1, name)
 	require.Equal(u, name, presses[0].Name)
+}
+
+// pressByPointer looks to the middle, and then to a tile. It corrects the aim by where the pointer is, as people do.
+func (u *user) pressByPointer(tile string) []press {
+	u.Helper()
+	x, y := u.placeOf(tile)
+	aim := headPosition{0, x, y}
+	u.move(.5, headPosition{0, .5, .5})
+	for range 8 {
+		if presses := u.move(.5, aim); len(presses) > 0 {
+			return presses
+		}
+		dotX, dotY := u.placeOf("document.querySelector('#dot')")
+		aim.u += (x - dotX) / 2
+		aim.v += (y - dotY) / 2
+	}
+	return nil
+}
+
+// pressBySteps leans until a tile is selected, and then keeps still.
+func (u *user) pressBySteps(tile string) []press {
+	u.Helper()
+	for leans := 0; !value[bool](u.tab, tile+".matches('.selected')"); leans++ {
+		require.Less(u, leans, 4, "the way to %s", tile)
+		u.leanTowards(u.placeOf(tile))
+	}
+	return u.move(2.5)
 }
 
 // leanTowards leans once, from the selected tile towards a place, and comes back.

@@ -29,18 +29,19 @@ func testAimless(t *testing.T, b *browser) {
 		rests bool
 	}{{"pointer", false}, {"pointer", true}, {"steps", false}, {"steps", true}} {
 		t.Run(fmt.Sprintf("%s, rests %v", tt.input, tt.rests), func(t *testing.T) {
+			tab := b.console(t, tt.input, "{}")
+			tab.do(chromedp.EmulateViewport(1280, 720))
 			var sum sitting
 			for seed := range *sittings {
-				t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-					tab := b.console(t, tt.input, "{}")
-					tab.do(chromedp.EmulateViewport(1280, 720))
-					s := value[sitting](tab, fmt.Sprintf("%s; sit({seed: %d, minutes: 10, rests: %v})", script, seed, tt.rests))
-					require.Empty(t, tab.requestedChanges())
-					require.True(t, s.CameraOn)
-					require.Zero(t, s.Wakings)
-					sum.Presses += s.Presses
-					sum.Questions += s.Questions
-				})
+				value[any](tab, "localStorage.clear(); null")
+				tab.do(chromedp.Reload())
+				tab.awaitTitle("4 of 4 hosts up")
+				s := value[sitting](tab, fmt.Sprintf("%s; sit({seed: %d, minutes: 10, rests: %v})", script, seed, tt.rests))
+				require.Empty(t, tab.requestedChanges(), "seed %d", seed)
+				require.True(t, s.CameraOn, "seed %d", seed)
+				require.Zero(t, s.Wakings, "seed %d", seed)
+				sum.Presses += s.Presses
+				sum.Questions += s.Questions
 			}
 			t.Logf("%d sittings pressed %d tiles, and were asked to confirm %d times", *sittings, sum.Presses, sum.Questions)
 			require.Positive(t, sum.Presses)

@@ -17,11 +17,13 @@ async function sit({seed, minutes, rests}) {
 
   // People differ in how far they move, in pixels, in how long they keep still, in seconds, and in how much they sway.
   const reach = between(3, 15), patience = between(.7, 4), sway = between(0, .15) * reach
+  // Some keep near the middle, and others use all of their reach.
+  const spread = random() < .3 ? normal : () => between(-1, 1)
   // A head turns somewhere and stays there, or it nods or glances aside and comes back.
   let posture = [0, 0], goal = posture, until = 0
   function chooseGoal(now) {
     const glances = goal === posture && random() < .5
-    const somewhere = [reach * normal(), .7 * reach * normal()]
+    const somewhere = [reach * spread(), .7 * reach * spread()]
     if (glances) goal = somewhere.map((d, i) => posture[i] + d)
     else if (goal === posture) goal = posture = somewhere
     else goal = posture
@@ -32,6 +34,8 @@ async function sit({seed, minutes, rests}) {
   if (rests) [...document.querySelectorAll('button')].find(b => b.textContent.startsWith('Rest')).click()
   await settle()
   addEventListener('click', () => result.Presses++, true)
+  // To move these marks would make the browser lay out the page for each picture, which takes most of the time.
+  for (const mark of document.querySelectorAll('#dot, #picture')) mark.remove()
   const tracker = {load() {}, pick() {}, follow: () => true}, look = createFrameHandler(tracker)
   const head = [0, 0], drift = [0, 0], dt = .1
   for (let now = 0; now < 60 * minutes && result.CameraOn; now += dt) {
