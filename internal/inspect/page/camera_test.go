@@ -259,6 +259,9 @@ func TestCameraRefused(t *testing.T) {
 	tab.pressTile("My way")
 	tab.pressTile("Input")
 	tab.pressTile("One switch")
+	for range 5 {
+		tab.pressTile("Yes, switch off")
+	}
 	tab.wait("document.querySelector('#camera').hidden")
 	tab.wait("document.activeElement.matches('button')") // lit in turn
 }

@@ -242,6 +242,9 @@ func testConsoleWithoutCamera(t *testing.T, b *browser) {
 	tab.do(chromedp.Navigate("http://h1.example:" + at.Port() + "/console/?input=pointer#key=" + secret))
 	tab.wait("document.querySelector('#camera p').textContent.includes('ssh -L 6090:h1.example:" + at.Port() + " h1.example')")
 	require.Equal(t, "http://localhost:6090/console/?input=pointer#key="+secret, value[string](tab, "document.querySelector('#camera a').href"))
+	tab.do(chromedp.EmulateViewport(1280, 720))
+	tab.awaitTitle("4 of 4 hosts up")
+	require.Empty(t, value[[]string](tab, clipped))
 	tab.pressTile("Hosts")
 	tab.awaitTitle("Which host?")
 }
