@@ -18,8 +18,8 @@ export let selectedAt = 0 // when the current tile was selected
 //   - {text, items, careful} has a short text in the middle, and a tile for each item. If it is careful, its item is
 //     away from the tile that led here.
 //   - {paragraphs} is wide: these elements fill all rows but the last.
-//   - {text, drawn, others} has the item drawn at a random place, and the item others everywhere else. The place of
-//     the tile that led here stays empty, and there is no way back.
+//   - {text, marked, unmarked} has one marked tile at a random place, and unmarked tiles everywhere else. The place of
+//     the tile that led here stays empty, and there is no tile that leads back.
 //
 // An item is {name, note, look, press}. If not all items or paragraphs fit, a tile gives the rest to screen.more.
 export function show(screen, back) {
@@ -30,7 +30,7 @@ export function show(screen, back) {
   board.style.setProperty('--rows', rows)
   middle.querySelector('h1').textContent = screen.title
   text.replaceChildren(...screen.paragraphs ?? [screen.text ?? ''])
-  tiles = screen.drawn ? drawTiles(screen) : arrangeTiles(screen, back)
+  tiles = screen.marked ? scatterTiles(screen) : arrangeTiles(screen, back)
   board.replaceChildren(middle, ...tiles.map(t => t.button))
   shown++
   select(middle)
@@ -42,13 +42,13 @@ const center = () => ({x: (columns - 1) / 2, y: (rows - 1) / 2})
 const allPlaces = () => Array.from({length: columns * rows}, (_, i) => ({x: i % columns, y: Math.floor(i / columns)}))
   .filter(p => distance(p, center()) > 0)
 
-// countDrawnPlaces returns among how many places a screen's item is drawn.
-export const countDrawnPlaces = () => allPlaces().length - 1
+// countRandomPlaces returns at how many places a marked tile may appear.
+export const countRandomPlaces = () => allPlaces().length - 1
 
-function drawTiles({drawn, others}) {
+function scatterTiles({marked, unmarked}) {
   const places = allPlaces().filter(p => distance(p, pressed) > 0)
   const lucky = Math.floor(Math.random() * places.length)
-  return places.map((place, i) => tile(i === lucky ? drawn : others, place))
+  return places.map((place, i) => tile(i === lucky ? marked : unmarked, place))
 }
 
 // arrangeTiles puts the items as close to the middle as possible, so that most need only one step. back is always in

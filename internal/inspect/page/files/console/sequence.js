@@ -10,11 +10,11 @@ import {usesCamera} from './settings.js'
 const confirmationOdds = 10_000
 const wakingOdds = 100_000
 
-// sequence returns the first screen of a sequence. marked and unmarked are items, {name, press}. marked is pressed
-// only at the end of the sequence.
+// sequence returns the first screen of a sequence. marked and unmarked are items, {name, press}. Only the last
+// press of the sequence calls marked.press.
 function sequence({title, text, odds, marked, unmarked}) {
-  const length = Math.ceil(Math.log(odds) / Math.log(board.countDrawnPlaces()))
-  const step = n => ({title, text, others: unmarked, drawn: {
+  const length = Math.ceil(Math.log(odds) / Math.log(board.countRandomPlaces()))
+  const step = n => ({title, text, unmarked, marked: {
     ...marked, note: `${n} of ${length}`, press: n < length ? () => replace(() => step(n + 1)) : marked.press,
   }})
   return step(1)
