@@ -88,7 +88,7 @@ func runAndShow(ctx context.Context, o options) (last *result, err error) {
 	if o.JSON == "-" {
 		out = os.Stderr
 	}
-	fmt.Fprintln(out, "This example builds a cluster of web servers on this machine, and shows how evenly they are loaded.")
+	fmt.Fprintln(out, "This example runs a cluster of web servers on this machine, and shows how evenly they are loaded.")
 	warnIfBusy(out, resource.CPUs())
 	build, err := o.network(out)
 	if err != nil {
@@ -106,7 +106,7 @@ func warnIfBusy(out io.Writer, processors resource.Meter) {
 	_, _ = processors.Measure(time.Now()) // the first measurement only begins the interval
 	time.Sleep(300 * time.Millisecond)
 	if use, err := processors.Measure(time.Now()); err == nil && use.Capacity-use.Used < min(1, use.Capacity/2) {
-		fmt.Fprintf(out, "warning: other programs keep the processors %.0f %% busy, so the figures below say little about carom\n", 100*use.Used/use.Capacity)
+		fmt.Fprintf(out, "warning: other programs keep the processors %.0f %% busy, so the figures below say little\n", 100*use.Used/use.Capacity)
 	}
 }
 
@@ -194,19 +194,19 @@ type builder func(context.Context, options) (cluster, error)
 // why.
 func (o *options) network(out io.Writer) (builder, error) {
 	if o.Net == "memory" {
-		fmt.Fprintf(out, "network: in memory; %v\n", o)
+		fmt.Fprintf(out, "network: in memory\n%v\n", o)
 		return newMemoryCluster, nil
 	}
 	err := kernelAvailable()
 	if err == nil {
-		fmt.Fprintf(out, "network: the kernel's, one namespace per host; %v\n", o)
+		fmt.Fprintf(out, "network: the kernel's, one namespace per host\n%v\n", o)
 		return newKernelCluster, nil
 	}
 	if !o.mayUseMemory() {
 		flags := strings.Join(o.kernelFlags(), " ")
 		return nil, fmt.Errorf("%s needs network namespaces: run as root on Linux, or leave out %s (%w)", flags, flags, err)
 	}
-	return o.fallBack(out, fmt.Errorf("network namespaces are not available (%w)", err)), nil
+	return o.fallBack(out, fmt.Errorf("network namespaces are not available\n  (%w)", err)), nil
 }
 
 // mayUseMemory reports whether the options leave the choice of the network to the program.
@@ -230,6 +230,6 @@ func (o *options) kernelFlags() (flags []string) {
 
 // fallBack returns the builder for a cluster in memory, and prints why.
 func (o *options) fallBack(out io.Writer, why error) builder {
-	fmt.Fprintf(out, "network: in memory, since %v; %v\n", why, o)
+	fmt.Fprintf(out, "network: in memory, since %v\n%v\n", why, o)
 	return newMemoryCluster
 }

@@ -144,8 +144,6 @@ func (o *options) String() string {
 	if o.Concurrency > 0 {
 		load = fmt.Sprintf("%d requests at a time", o.Concurrency)
 	}
-	return strings.Join([]string{
-		fmt.Sprintf("%d hosts of %d slots", o.Hosts, o.Slots), load, found,
-		o.Server + " server", "reports by " + o.Gossip, family,
-	}, ", ")
+	return fmt.Sprintf("hosts: %d, each with %d slots and the %s server; reports by %s; %s\ntraffic: %s; %s",
+		o.Hosts, o.Slots, o.Server, o.Gossip, family, load, found)
 }
