@@ -17,6 +17,9 @@ import (
 // the client moves when it has acknowledged the substitute's SYN-ACK. So a client belongs where it last completed a
 // handshake that a router has placed. A connection that the kernel has taken by itself moves nobody.
 //
+// A host in a dry run binds new clients, but follows no template and moves nobody. If it did move them, it would collect
+// all clients that dial a name, since its peers send none of them away again.
+//
 // UDP has no handshake. So the entry host binds and moves such clients at once, but only so many new ones.
 //
 // A proven template is never evicted. While there is no room for new ones, the hash places new clients, too, much as SYN
@@ -35,12 +38,15 @@ func (pl placer) placeByTemplate(j *job) placement {
 	defer slot.Unlock()
 
 	var at placement
-	if slot.entry == nil {
+	switch {
+	case slot.entry == nil:
 		at = pl.placeNewClient(j, &slot)
-	} else {
+	case pl.balancer.IgnoresTemplates:
+		at = pl.placeByLoad(j)
+	default:
 		at = pl.placeKnownClient(j, &slot)
 	}
-	at.bindsClient = true
+	at.bindsClient = !pl.balancer.IgnoresTemplates
 	return at
 }
 
@@ -81,11 +87,6 @@ func (pl placer) placeKnownClient(j *job, slot *templateSlot) placement {
 		slot.setLastUse(pl.now)
 	}
 	host := pl.balancer.findHash(slot.host())
-	isElsewhere := host == nil || host.ID != ""
-	if pl.balancer.IgnoresTemplates && isElsewhere {
-		return pl.placeMovingClient(j, slot, host)
-	}
-
 	peer, canGo := pl.findUsable(j, host)
 	switch {
 	case canGo:
@@ -134,11 +135,7 @@ func (pl placer) placeMovingClient(j *job, slot *templateSlot, from *choice.Cand
 // isHeldByTCP reports whether the service has a twin, whose clients stay with a host.
 func (pl placer) isHeldByTCP(hash uint32) bool {
 	twin := pl.balancer.twin
-	if twin == nil {
-		return false
-	}
-	tcp := twin.currentBalancer()
-	return !tcp.IgnoresTemplates && tcp.findHash(hash).KeepsClients()
+	return twin != nil && twin.currentBalancer().findHash(hash).KeepsClients()
 }
 
 // chooseSubstitute chooses a host for a client whose own host cannot serve a flow. That one is nil if it is unknown.

@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"encoding/binary"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -244,6 +245,24 @@ func TestTemplateLastsWhileItsClientHasFlows(t *testing.T) {
 	})
 }
 
+func TestShorterPersistenceHoldsAtOnce(t *testing.T) {
+	const shorter = 10 * time.Second
+	busy := &persistentClient{newFixture(t, small), client, vip}
+	idle := busy.next()
+	busy.setCandidates(nil)
+	busy.ProveClient("web", busy.from.Addr(), busy.now)
+	busy.ProveClient("web", idle.from.Addr(), busy.now)
+	busy.setCandidates(nil, func(c *choice.Constraints) { c.Persistence = shorter })
+	busy.ExpireTemplates(busy.now)
+
+	busy.advance(shorter)
+	round := busy.NextTemplateRound()
+	busy.ProveClient("web", busy.from.Addr(), busy.now)
+	require.Len(t, maps.Collect(busy.TemplateNews(round, busy.now)), 1, "a router that has just started would forget the client")
+	busy.advance(shorter)
+	require.Equal(t, []string{"self", "h2"}, []string{busy.dial(), idle.dial()})
+}
+
 func TestTemplateHoldsAtAllPortsAndAddresses(t *testing.T) {
 	second := netip.MustParseAddr("198.51.100.11")
 	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
@@ -436,11 +455,15 @@ func TestDryRunFollowsNoTemplate(t *testing.T) {
 		v.choose("self")
 		v.setStates(nil, func(c *choice.Constraints) { c.IgnoresTemplates = true })
 		v.bindTo("h2")
-		require.Equal(t, "self", v.dial())
-		v.complete("self", false)
+		newcomer := v.next()
+		for _, c := range []*persistentClient{v, newcomer} {
+			require.Equal(t, "self", c.dial())
+			c.complete("self", false)
+		}
 		v.choose("h3")
 		v.setStates(nil)
-		require.Equal(t, "self", v.dial(), "its session is here now")
+		require.Equal(t, "h2", v.dial(), "the last host in a dry run must not collect all clients")
+		require.Equal(t, "self", newcomer.dial())
 	})
 }
 

@@ -118,7 +118,7 @@ func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
 		return
 	}
 	slot.setIDLen(idLen)
-	if pl.balancer.twin == nil || pl.isDirect(j) {
+	if pl.balancer.twin == nil || pl.balancer.IgnoresTemplates || pl.isDirect(j) {
 		return
 	}
 	hasLeftItsHost := !pl.isHeldByTCP(slot.host()) && !pl.isAwaited(pl.balancer.findHash(slot.host()))

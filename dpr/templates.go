@@ -127,7 +127,7 @@ type templateSlot struct {
 }
 
 // lockTemplate returns the slot for a result of templateKey, whose service must bind clients, or have done so. A template
-// whose time is over is removed first.
+// whose time is over is removed first, and one that is too far ahead is dated back.
 func (e *Engine) lockTemplate(v *view, key flowtable.Key, now time.Duration) templateSlot {
 	table := e.templates.table.Load()
 	s := templateSlot{engine: e, key: key, balancer: v.states[key.Service].currentBalancer(), now: now}
@@ -135,6 +135,9 @@ func (e *Engine) lockTemplate(v *view, key flowtable.Key, now time.Duration) tem
 	s.Shard, s.entry = table.FindHinted(&s.key, s.hash, flowtable.NoHint)
 	if s.entry != nil && s.isOver(s.balancer, now) {
 		s.remove()
+	}
+	if s.entry != nil && s.isTooFarAhead(s.balancer, now) {
+		s.setLastUse(now + choice.RenewalLead(s.balancer.BindingTime()))
 	}
 	return s
 }
@@ -154,6 +157,12 @@ func (t template) isOver(b *balancer, now time.Duration) bool {
 		lifetime = min(lifetime, unprovenTime)
 	}
 	return t.idleTime(now) >= lifetime
+}
+
+// isTooFarAhead reports whether a template was renewed under a longer persistence than its service has now. No further
+// renewal would be due before the copies of a new router expire.
+func (t template) isTooFarAhead(b *balancer, now time.Duration) bool {
+	return -t.idleTime(now) > choice.RenewalLead(b.BindingTime())
 }
 
 // add makes an unproven template, which has no host yet, unless the slot has one. It reports whether there was room.

@@ -136,13 +136,17 @@ func (e *Engine) describeTemplates(entries iter.Seq[flowtable.Entry], at time.Ti
 	}
 }
 
-// ExpireTemplates frees the room of the templates whose time is over. They have had no effect since then.
+// ExpireTemplates frees the room of the templates whose time is over. They have had no effect since then. It also fits the
+// other templates to a persistence that has become shorter.
 func (e control) ExpireTemplates(at time.Time) {
 	now := e.clock(at)
-	for entry := range e.templates.all() {
+	var entry flowtable.Entry // outside of the loop, so that it is allocated once
+	for entry = range e.templates.all() {
 		v := e.view.Load()
-		if (template{&entry}).isOver(v.states[entry.Key.Service].currentBalancer(), now) {
-			slot := e.lockTemplate(v, entry.Key, now) // which removes it, unless it has just been renewed
+		t := template{&entry}
+		b := v.balancerOf(entry.Key.Service)
+		if t.isOver(b, now) || t.isTooFarAhead(b, now) {
+			slot := e.lockTemplate(v, entry.Key, now) // which does the work
 			slot.Unlock()
 		}
 	}

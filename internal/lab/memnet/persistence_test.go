@@ -162,16 +162,18 @@ func TestHostsAgreeBeforeTheyHaveTalked(t *testing.T) {
 
 func TestDryRunRedirectsNoBoundClient(t *testing.T) {
 	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
-		c.arrive()
 		c.reconfigure(func(s *node.Service) { s.Policy = policies.Stay{} })
-		var last string
-		for range 3 {
-			last = c.visit()
-			c.expect("((abc){10}|(bca){10}|(cab){10})", last, "in the dry run")
+		first := c.arrive()
+		for range 4 {
+			c.expect("((abc){10}|(bca){10}|(cab){10})", c.visit(), "in the dry run")
 			time.Sleep(shareTime)
 		}
-		c.reconfigure(func(*node.Service) {})
-		c.expect(last, c.visit(), "after the dry run")
+		for _, m := range c.machines { // The dry run ends on one host after another.
+			must(m.node.Reconfigure(m.config()))
+			c.visit()
+			time.Sleep(shareTime)
+		}
+		c.expect(first, c.visit(), "after the dry run")
 	})
 }
 
