@@ -1,6 +1,8 @@
 package policies
 
 import (
+	"maps"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -13,19 +15,32 @@ import (
 // This file has rule 3 of LeastConnections. After a reload or a deploy a host has few connections, but those that it
 // lacks are idle, and work comes with new ones. So it catches up at a pace. Each entry host applies that to its own
 // clients, also if it is itself the host that is behind.
+//
+// Being behind is no reason for a pace, since all hosts are behind one at which downloads pile up. Their pace would
+// force still more clients onto that host. So catching up begins with an event, and it ends.
 
 const (
-	// catchUpShare is how much of its share of the new connections a host may get while it is behind. The excess lets
+	// maxCatchUp is the longest time for which a host catches up.
+	maxCatchUp = time.Minute
+	// catchUpShare is how much of its share of the new connections a host may get while it catches up. The excess lets
 	// lasting connections even out.
 	catchUpShare = 9.0 / 8
-	// If the mean connection is shorter than minLifetime, connections are work, and a host with many is slow.
-	minLifetime = 4 * time.Second
+	// catchUpBurst is how many connections it may get in a row.
+	catchUpBurst = 2
+
 	// A surge is more than surgeBurst clients at more than surgeFactor times the usual rate. These are probably the
 	// clients that the host has lost, so they are not paced.
 	surgeFactor = 2
 	surgeBurst  = 16
+
 	// usualRateMemory is how slowly the usual rate follows the present one.
 	usualRateMemory = 8 * time.Second
+	// A host's usual connections follow a rise slowly, so that the end of a crowd is no loss. They follow a fall
+	// quickly, so that only a sudden one is a loss.
+	riseMemory = 30 * time.Second
+	fallMemory = 2 * time.Second
+	// lossMargin keeps the fluctuation of a small count from looking like a loss.
+	lossMargin = 8
 )
 
 // A catchUpMemory is what the rule keeps in lb.Snapshot.Memory.
@@ -33,87 +48,180 @@ type catchUpMemory struct {
 	picks    atomic.Int64 // the pacers' clock
 	surgeEnd atomic.Int64 // when the latest clients would all have come, at the rate from which on they are a surge
 
-	mu        sync.Mutex
-	pacers    map[string]*pacer // by ID; the map is replaced, and never changed
-	usualRate float64           // the new connections of the whole cluster in a second
-	taken     time.Duration     // the time of the latest snapshot
+	mu    sync.Mutex
+	hosts map[string]*hostHistory // by ID
+	taken time.Duration           // the time of the latest snapshot
 }
 
 type catchUpKey struct{}
 
-// update takes a snapshot into account. Wrappers build several pickers from copies of one snapshot, in which they mark
-// hosts as not eligible. So all hosts count, and a second copy changes nothing.
-func (m *catchUpMemory) update(s *lb.Snapshot) (usualRate float64, pacers map[string]*pacer) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	var rate float64
-	pacers = make(map[string]*pacer, len(s.Hosts))
-	for i := range s.Hosts {
-		h := &s.Hosts[i]
-		rate += h.Rate
-		pacers[h.ID] = m.pacers[h.ID]
-		if pacers[h.ID] == nil {
-			pacers[h.ID] = new(pacer)
-		}
-	}
-	if m.pacers == nil {
-		m.usualRate = rate
-	}
-	step := min(float64(s.Taken-m.taken)/float64(usualRateMemory), 1)
-	m.usualRate += max(step, 0) * (min(rate, surgeRate(m.usualRate)) - m.usualRate) // A surge must not become usual.
-	m.taken = s.Taken
-	m.pacers = pacers
-	return m.usualRate, pacers
+// A hostHistory is what the rule remembers about one host.
+type hostHistory struct {
+	pacer      pacer
+	usualRate  float64       // its new connections in a second
+	usualConns float64       // its open connections
+	pacedUntil time.Duration // when its catching up ends at the latest, or 0 if it has caught up
+	fullCount  int64         // the connections that would have made it as full as the fullest host, when that began
+	wasAway    bool          // the latest snapshot has excluded the host
+	listedAt   time.Duration // the time of the latest snapshot that had the host
 }
 
-func surgeRate(usualRate float64) float64 { return surgeFactor*usualRate + 1 }
+// lossThreshold returns the count below which the host has suddenly lost most of its connections.
+func (h *hostHistory) lossThreshold() int64 { return int64(h.usualConns/2) - lossMargin }
+
+// begin lets the host catch up from now on.
+func (h *hostHistory) begin(load, fullest loadrule.Load, now time.Duration) {
+	h.pacedUntil = now + maxCatchUp
+	h.usualConns = float64(load.Conns)
+	h.fullCount = fullest.Idle() * load.Weight / fullest.Weight
+}
+
+// needsPace reports whether the host is still behind, and a pace can change that. If it now lacks more connections than
+// the fullest host had at first, then they pile up there, and a pace would make that worse.
+func (h *hostHistory) needsPace(load, fullest loadrule.Load) bool {
+	refilled := load
+	refilled.Conns += h.fullCount
+	return loadrule.IsBehind(load, fullest) && !loadrule.IsBehind(refilled, fullest)
+}
+
+// update takes a snapshot into account. The caller holds mu.
+//
+// Wrappers build several pickers from copies of one snapshot, in which they mark hosts as not eligible. So update reads
+// no flags, but Excluded, which wrappers leave alone. A second copy changes nothing.
+func (m *catchUpMemory) update(s *lb.Snapshot) {
+	elapsed := max(s.Taken-m.taken, 0)
+	m.taken = s.Taken
+	fullest := loadrule.Load{Weight: 1}
+	for i := range s.Hosts {
+		if s.Hosts[i].Weight > 0 {
+			fullest = fuller(fullest, loadOf(&s.Hosts[i]))
+		}
+	}
+	for i := range s.Hosts {
+		h := &s.Hosts[i]
+		load := loadOf(h)
+		history, isKnown := m.hosts[h.ID]
+		if !isKnown {
+			// The host has joined, or this router has just started and cannot tell.
+			history = &hostHistory{usualRate: h.Rate, wasAway: true}
+			m.hosts[h.ID] = history
+		}
+		history.listedAt = s.Taken
+
+		_, isAway := s.Excluded[h.ID]
+		hasReturned := history.wasAway && !isAway
+		history.wasAway = isAway
+		if hasReturned || load.Conns < history.lossThreshold() {
+			history.begin(load, fullest, s.Taken)
+		}
+		if !history.needsPace(load, fullest) {
+			history.pacedUntil = 0
+		}
+		history.followConns(float64(load.Conns), elapsed)
+	}
+	maps.DeleteFunc(m.hosts, func(_ string, h *hostHistory) bool { return h.listedAt != s.Taken })
+	m.followRates(s, elapsed)
+}
+
+func (h *hostHistory) followConns(conns float64, elapsed time.Duration) {
+	memory := riseMemory
+	if conns < h.usualConns {
+		memory = fallMemory
+	}
+	h.usualConns = follow(h.usualConns, conns, elapsed, memory)
+}
+
+// followRates updates the usual rates of all hosts. A surge must not become usual, so it counts only in part.
+func (m *catchUpMemory) followRates(s *lb.Snapshot, elapsed time.Duration) {
+	var rate float64
+	for i := range s.Hosts {
+		rate += s.Hosts[i].Rate
+	}
+	countedPart := min(m.surgeRate(s)/rate, 1)
+	for i := range s.Hosts {
+		history := m.hosts[s.Hosts[i].ID]
+		history.usualRate = follow(history.usualRate, countedPart*s.Hosts[i].Rate, elapsed, usualRateMemory)
+	}
+}
+
+// surgeRate returns the new connections in a second from which on clients are a surge.
+func (m *catchUpMemory) surgeRate(s *lb.Snapshot) float64 {
+	var usualRate float64
+	for i := range s.Hosts {
+		usualRate += m.hosts[s.Hosts[i].ID].usualRate
+	}
+	return surgeFactor*usualRate + 1
+}
+
+// follow returns the next value of a moving average, which forgets the past within about the time memory.
+func follow(average, present float64, elapsed, memory time.Duration) float64 {
+	step := min(float64(elapsed)/float64(memory), 1)
+	return average + step*(present-average)
+}
 
 // A catchUp is the rule for one snapshot. Nil limits nothing.
 type catchUp struct {
 	memory   *catchUpMemory
 	hosts    []lb.Host
-	compared []int32 // this host and the watched peers
-	paces    []pace  // by host
-	surgeGap int64   // the time between two clients at the surgeRate, in nanoseconds
+	compared []int32        // this host and the watched peers
+	limits   []catchUpLimit // by host
+	surgeGap int64          // the time between two clients at the surgeRate, in nanoseconds
 }
 
-// A pace says how often a host that is behind may get a connection.
-type pace struct {
-	*pacer
-	interval int64 // on the pacer's clock
+// A catchUpLimit says when a host is paced, and how. The zero limit never applies.
+type catchUpLimit struct {
+	pace
+	// below is the count of connections below which the host catches up. So a loss takes effect with the host's notice,
+	// before the next snapshot shows it.
+	below int64
 }
 
-// newCatchUp returns nil if the rule does not apply. local may be noHost.
+// newCatchUp returns nil if the snapshot has no Memory. local may be noHost.
 func newCatchUp(s *lb.Snapshot, local int, watched []int32) *catchUp {
 	if s.Memory == nil {
 		return nil
 	}
-	stored, _ := s.Memory.LoadOrStore(catchUpKey{}, new(catchUpMemory))
-	c := &catchUp{memory: stored.(*catchUpMemory), hosts: s.Hosts, compared: slices.Clone(watched)}
-	usualRate, pacers := c.memory.update(s)
+	stored, _ := s.Memory.LoadOrStore(catchUpKey{}, &catchUpMemory{hosts: make(map[string]*hostHistory), taken: s.Taken})
+	m := stored.(*catchUpMemory)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.update(s)
 
-	var conns, weight float64
-	for i := range s.Hosts {
-		conns += float64(s.Hosts[i].Estimate())
-		if s.Hosts[i].Eligible() {
-			weight += float64(s.Hosts[i].Weight)
-		}
+	c := &catchUp{
+		memory:   m,
+		hosts:    s.Hosts,
+		compared: slices.Clone(watched),
+		limits:   m.limits(s),
+		surgeGap: int64(float64(time.Second) / m.surgeRate(s)),
 	}
-	if areShort := conns < minLifetime.Seconds()*usualRate; areShort { // by Little's law
-		return nil
-	}
-
 	if local != noHost {
 		c.compared = append(c.compared, int32(local))
 	}
-	c.surgeGap = int64(float64(time.Second) / surgeRate(usualRate))
-	c.paces = make([]pace, len(s.Hosts))
-	for _, i := range eligibleHosts(s) {
-		h := &s.Hosts[i]
-		share := catchUpShare * float64(h.Weight) / weight
-		c.paces[i] = pace{pacer: pacers[h.ID], interval: int64(pickUnits / share)}
-	}
 	return c
+}
+
+// limits returns the limit of each host of a snapshot. The caller holds mu.
+func (m *catchUpMemory) limits(s *lb.Snapshot) []catchUpLimit {
+	eligible := eligibleHosts(s)
+	var weight, usualRate float64
+	for _, i := range eligible {
+		weight += float64(s.Hosts[i].Weight)
+		usualRate += m.hosts[s.Hosts[i].ID].usualRate
+	}
+	limits := make([]catchUpLimit, len(s.Hosts))
+	for _, i := range eligible {
+		h := &s.Hosts[i]
+		history := m.hosts[h.ID]
+
+		// A fast host may usually serve far more than its weight says. The others could not take that over.
+		usualShare := history.usualRate / max(usualRate, 1)
+		share := max(catchUpShare*float64(h.Weight)/weight, usualShare)
+		limits[i] = catchUpLimit{pace: history.pacer.limitTo(share, catchUpBurst), below: history.lossThreshold()}
+		if s.Taken < history.pacedUntil {
+			limits[i].below = math.MaxInt64
+		}
+	}
+	return limits
 }
 
 // A turn says which hosts may get one client. The zero turn allows all.
@@ -142,16 +250,14 @@ func (c *catchUp) countTowardsSurge(now time.Duration) (isSurge bool) {
 	return backlog > surgeBurst*c.surgeGap
 }
 
-// peek returns a turn that only knows who is behind.
+// peek returns a turn that only knows who catches up.
 func (c *catchUp) peek() turn {
 	if c == nil {
 		return turn{}
 	}
 	fullest := loadrule.Load{Weight: 1}
 	for _, i := range c.compared {
-		if load := loadOf(&c.hosts[i]); load.Idle()*fullest.Weight > fullest.Idle()*load.Weight {
-			fullest = load
-		}
+		fullest = fuller(fullest, loadOf(&c.hosts[i]))
 	}
 	return turn{rule: c, fullest: fullest}
 }
@@ -160,28 +266,31 @@ func loadOf(h *lb.Host) loadrule.Load {
 	return loadrule.Load{Conns: h.Estimate(), Waiting: int64(h.Waiting.Load()), Weight: int64(h.Weight)}
 }
 
-func (t *turn) isBehind(host int) bool {
-	if t.rule == nil || host == noHost || t.rule.paces[host].pacer == nil {
-		return false
+// fuller returns the load with more idle connections for its weight.
+func fuller(a, b loadrule.Load) loadrule.Load {
+	if b.Idle()*a.Weight > a.Idle()*b.Weight {
+		return b
 	}
-	return loadrule.IsBehind(loadOf(&t.rule.hosts[host]), t.fullest)
+	return a
 }
 
-// skips reports whether a host is behind, and has had its share.
+func (t *turn) isCatchingUp(host int) bool {
+	if t.rule == nil || host == noHost {
+		return false
+	}
+	load := loadOf(&t.rule.hosts[host])
+	return load.Conns < t.rule.limits[host].below && loadrule.IsBehind(load, t.fullest)
+}
+
+// skips reports whether a host catches up, and has had its share.
 func (t *turn) skips(host int) bool {
-	if !t.isBehind(host) {
-		return false
-	}
-	p := t.rule.paces[host]
-	return p.next.Load()-p.interval > t.at
+	return t.isCatchingUp(host) && !t.rule.limits[host].allows(t.at)
 }
 
-// charge counts the client for the host that gets it. A host that gets clients out of turn, for lack of another, runs up
-// no debt beyond two of them.
+// charge counts the client for the host that gets it. A client that the host gets out of turn, for lack of another host,
+// does not count.
 func (t *turn) charge(host int) {
-	if t.isBehind(host) {
-		p := t.rule.paces[host]
-		due := max(p.next.Load(), t.at) + p.interval
-		p.next.Store(min(due, t.at+2*p.interval))
+	if t.isCatchingUp(host) {
+		t.rule.limits[host].take(t.at)
 	}
 }

@@ -12,46 +12,178 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Two hosts have 2,000 idle connections each, and the third has just lost all.
-func TestCatchingUp(t *testing.T) {
-	const usualGap = 50 * time.Millisecond
-	for name, tt := range map[string]struct {
-		policy lb.Policy
-		entry  int
-		rate   float64 // of each host
-		gap    time.Duration
-		share  float64 // of the third host
-	}{
-		"a peer is behind":    {LeastConnections{}, 0, 20, usualGap, 3.0 / 8},
-		"this host is behind": {LeastConnections{}, 2, 20, usualGap, 3.0 / 8},
-		"the paper's rule":    {LeastConnections{IgnoreWaiting: true}, 0, 20, usualGap, 1},
-		"a surge":             {LeastConnections{}, 0, 20, time.Millisecond, 1},
-		"short connections":   {LeastConnections{}, 0, 1000, usualGap, 1},
-	} {
-		t.Run(name, func(t *testing.T) {
-			var conns [3]atomic.Int32
-			conns[0].Store(2000)
-			conns[1].Store(2000)
-			s := lb.Snapshot{Memory: new(sync.Map)}
-			for i := range conns {
-				s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprint(i), Weight: 1, Live: lb.GaugeOf(&conns[i]), Rate: tt.rate})
-			}
-			s.Hosts[tt.entry].Flags = lb.Local
+// A trio is three equal hosts as one entry host sees them. At first each has 2,000 idle connections, and gets 20 new
+// ones in a second. The third host is the one that may have to catch up.
+type trio struct {
+	policy   lb.Policy
+	snapshot lb.Snapshot
+	conns    [3]atomic.Int32
+}
 
-			const clients = 800
-			for n := range uint64(clients) {
-				s.Taken += tt.gap
-				picker := tt.policy.Build(&s) // The pace must outlast a picker.
-				require.Zero(t, picker.(lb.QuotaPicker).LocalQuota())
-				server := tt.entry
-				if c := picker.Pick(lb.Flow{Conn: scramble(n)}, s.Taken); c.Action == lb.Redirect {
-					server = c.Host
-				}
-				conns[server].Add(1)
-			}
-			require.InDelta(t, tt.share, float64(conns[2].Load())/clients, 0.02)
-			picker := tt.policy.Build(&s)
-			require.Zero(t, testing.AllocsPerRun(10, func() { picker.Pick(lb.Flow{}, s.Taken) }))
-		})
+func newTrio(policy lb.Policy, entry int) *trio {
+	c := &trio{policy: policy, snapshot: lb.Snapshot{Memory: new(sync.Map), Taken: time.Hour}}
+	for i := range c.conns {
+		c.conns[i].Store(2000)
+		c.snapshot.Hosts = append(c.snapshot.Hosts, lb.Host{ID: fmt.Sprint(i), Weight: 1, Live: lb.GaugeOf(&c.conns[i]), Rate: 20})
 	}
+	c.snapshot.Hosts[entry].Flags = lb.Local
+	c.wait(time.Second)
+	return c
+}
+
+// wait builds two pickers a second, as a node does.
+func (c *trio) wait(d time.Duration) {
+	for range d / (500 * time.Millisecond) {
+		c.snapshot.Taken += 500 * time.Millisecond
+		c.policy.Build(&c.snapshot)
+	}
+}
+
+// reload takes all connections from the third host.
+func (c *trio) reload() { c.conns[2].Store(0) }
+
+// pileUp lets connections gather at the first two hosts, so that the third is far behind.
+func (c *trio) pileUp() {
+	c.conns[0].Add(4000)
+	c.conns[1].Add(4000)
+}
+
+// shareOfThird sends clients, one in each gap, and returns the third host's share of them.
+func (c *trio) shareOfThird(gap time.Duration) float64 {
+	const clients = 800
+	before := c.conns[2].Load()
+	for n := range uint64(clients) {
+		c.snapshot.Taken += gap
+		picker := c.policy.Build(&c.snapshot) // The pace must outlast a picker.
+		server := c.snapshot.Self()
+		if choice := picker.Pick(lb.Flow{Conn: scramble(n)}, c.snapshot.Taken); choice.Action == lb.Redirect {
+			server = choice.Host
+		}
+		c.conns[server].Add(1)
+	}
+	return float64(c.conns[2].Load()-before) / clients
+}
+
+const (
+	usualGap   = 50 * time.Millisecond
+	pacedShare = 3.0 / 8
+)
+
+func TestWhoCatchesUp(t *testing.T) {
+	for name, tt := range map[string]struct {
+		history func(c *trio)
+		share   float64 // of the third host
+	}{
+		"it has lost its connections": {(*trio).reload, pacedShare},
+		"it loses them within two seconds": {func(c *trio) {
+			for range 4 {
+				c.conns[2].Add(-500)
+				c.wait(500 * time.Millisecond)
+			}
+		}, pacedShare},
+		"it returns from a long drain": {func(c *trio) {
+			c.snapshot.Excluded = map[string]string{"2": "it drains"}
+			c.pileUp()
+			c.wait(5 * time.Minute)
+			c.snapshot.Excluded = nil
+		}, pacedShare},
+		"it gets its weight back": {func(c *trio) {
+			c.snapshot.Excluded = map[string]string{"2": "its weight is 0"}
+			c.snapshot.Hosts[2].Weight = 0
+			c.pileUp()
+			c.wait(time.Second)
+			c.snapshot.Excluded = nil
+			c.snapshot.Hosts[2].Weight = 1
+		}, pacedShare},
+		"it joins": {func(c *trio) {
+			all := c.snapshot.Hosts
+			c.snapshot.Hosts = all[:2]
+			c.pileUp()
+			c.wait(5 * time.Minute)
+			c.snapshot.Hosts = all
+		}, pacedShare},
+
+		"the others are merely slow": {(*trio).pileUp, 1},
+		"its connections end slowly": {func(c *trio) {
+			for range 40 {
+				c.conns[2].Store(c.conns[2].Load() * 9 / 10)
+				c.wait(time.Second)
+			}
+		}, 1},
+		"it has finished its part of a crowd": {func(c *trio) {
+			c.pileUp()
+			c.conns[2].Add(4000)
+			c.wait(10 * time.Second)
+			c.conns[2].Add(-4000)
+		}, 1},
+		"a wrapper hides it from another picker": {func(c *trio) {
+			c.pileUp()
+			c.policy = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
+				masked := withFlags(s, 2, lb.Unhealthy)
+				masked.Memory = s.Memory
+				masked.Taken = s.Taken
+				LeastConnections{}.Build(masked)
+				return LeastConnections{}.Build(s)
+			})
+		}, 1},
+		"it has caught up, and falls behind again": {func(c *trio) {
+			c.reload()
+			c.wait(time.Second)
+			c.conns[2].Store(2000)
+			c.wait(time.Second)
+			c.conns[0].Add(1500)
+			c.conns[1].Add(1500)
+		}, 1},
+		"it falls further behind in spite of its pace": {func(c *trio) {
+			c.reload()
+			c.wait(time.Second)
+			c.pileUp()
+		}, 1},
+		"a minute has passed": {func(c *trio) {
+			c.reload()
+			c.wait(61 * time.Second)
+		}, 1},
+		"it usually serves most clients": {func(c *trio) {
+			c.snapshot.Hosts[2].Rate = 120
+			c.wait(time.Minute)
+			c.reload()
+		}, 0.75},
+		"the paper's rule": {func(c *trio) {
+			c.policy = LeastConnections{IgnoreWaiting: true}
+			c.reload()
+		}, 1},
+	} {
+		for entryName, entry := range map[string]int{"a peer": 0, "this host": 2} {
+			t.Run(entryName+"/"+name, func(t *testing.T) {
+				c := newTrio(LeastConnections{}, entry)
+				tt.history(c)
+				require.InDelta(t, tt.share, c.shareOfThird(usualGap), 0.02)
+			})
+		}
+	}
+}
+
+func TestSurgeIsNotPaced(t *testing.T) {
+	c := newTrio(LeastConnections{}, 0)
+	c.reload()
+	require.InDelta(t, 1, c.shareOfThird(time.Millisecond), 0.02)
+}
+
+// A picker is used for half a second, in which the reloaded host must not get all clients.
+func TestLossIsPacedBeforeTheNextSnapshot(t *testing.T) {
+	c := newTrio(LeastConnections{}, 2)
+	picker := c.policy.Build(&c.snapshot)
+	c.reload()
+	require.Zero(t, picker.(lb.QuotaPicker).LocalQuota(), "the kernel would not keep the pace")
+
+	served := 0
+	now := c.snapshot.Taken
+	pick := func() {
+		now += usualGap
+		if picker.Pick(lb.Flow{}, now).Action == lb.Serve {
+			served++
+		}
+	}
+	require.Zero(t, testing.AllocsPerRun(80, pick))
+	require.InDelta(t, 80*pacedShare, served, 2)
 }

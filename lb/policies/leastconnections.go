@@ -20,9 +20,10 @@ import (
 //  1. If this host's queue is longer than those of peers that have at most 9/8 of its connections, the one of these
 //     peers with the shortest queue is chosen.
 //  2. Otherwise the connections decide, but no peer is chosen whose queue is longer than this host's.
-//  3. A host that lacks many idle connections, as after a reload, catches up slowly: it gets at most 9/8 of its share
-//     of the new ones. That does not hold in a surge of clients, or if connections last less than 4 s on average. The
-//     rule needs [lb.Snapshot.Memory] and [lb.Host.Rate], which a node supplies.
+//  3. A host that has returned, or has suddenly lost most of its connections as in a reload, catches up slowly. While
+//     it lacks many idle connections, and for a minute at most, it gets only 9/8 of its weight's share of the new
+//     ones, or its usual share if that is more. That does not hold in a surge of clients. The rule needs
+//     [lb.Snapshot.Memory], [lb.Snapshot.Excluded] and [lb.Host.Rate], which a node supplies.
 //
 // A queue is longer than one of n if it exceeds n + n/4 + 2, relative to weight. A host that may not serve has no
 // queue to compare with, and goes by connections.
@@ -242,7 +243,7 @@ func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, t *t
 // LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that
 // watch this host see that room, too, and will use it.
 func (p *leastConnections) LocalQuota() int {
-	if t := p.catchUp.peek(); t.isBehind(p.fallback.local) {
+	if t := p.catchUp.peek(); t.isCatchingUp(p.fallback.local) {
 		return 0 // Pick must pace each client.
 	}
 	// No peer is left out for its queue, since this host's own queue may grow with the next connections.

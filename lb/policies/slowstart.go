@@ -14,8 +14,8 @@ import (
 // which hosts are cold.
 //
 // A host is cold until its Uptime reaches Window. After that it stays cold until it has as many connections
-// for its weight as the average host. Otherwise a policy that prefers the fewest connections would flood it
-// at the end of the window.
+// for its weight as the average host, but for a minute at most. Otherwise a policy that prefers the fewest
+// connections would flood it at the end of the window.
 //
 // A cold host gets at most MaxShare times its weighted share, times a factor that grows from MinFactor to 1
 // over Window. Only redirects are limited: the host may still serve the clients that dial it. With policies
@@ -59,6 +59,9 @@ const (
 	// warmFactor is the factor at which a host counts as warm. It allows for differences between hosts that
 	// start together.
 	warmFactor = 0.9
+	// slowStartBurst is how many connections a cold host may get in a row. Random choices bunch connections,
+	// and a lower limit would turn connections away from hosts that are within bounds.
+	slowStartBurst = 4
 )
 
 // Build implements [lb.Policy].
@@ -99,12 +102,16 @@ func (p *SlowStart) Validate() error {
 // A keyer is a picker that hashes.
 type keyer interface{ key(f lb.Flow) uint64 }
 
+func (p *SlowStart) window() time.Duration {
+	if p.Window <= 0 {
+		return defaultWindow
+	}
+	return p.Window
+}
+
 // ramp returns the factor for the time since a host joined, not yet relative to the others.
 func (p *SlowStart) ramp(since time.Duration) float64 {
-	window := p.Window
-	if window <= 0 {
-		window = defaultWindow
-	}
+	window := p.window()
 	aggression := p.Aggression
 	if aggression <= 0 {
 		aggression = 1
@@ -137,8 +144,7 @@ func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
 // A coldHost is what a picker knows about a cold host; the zero value is a warm host.
 type coldHost struct {
 	// With a policy that does not hash:
-	pacer    *pacer
-	interval int64 // the time between two of the host's connections, on the pacer's clock
+	pace
 
 	// With a policy that hashes:
 	seed  uint64 // decides in which order the host's keys move to it
@@ -179,8 +185,8 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 		h := &s.Hosts[i]
 		hostPacer, wasCold := p.pacers[h.ID]
 		belowAverage := float64(h.Estimate())*totalWeight < totalConns*float64(h.Weight)
-		// A distant peer gets only the spillover, and so may never catch up.
-		isCatchingUp := wasCold && belowAverage && h.Price == 0
+		// A fast host may never reach the average, nor may a distant one, which gets only the spillover.
+		isCatchingUp := wasCold && belowAverage && h.Uptime-maxCatchUp < p.window()
 		isCold := factors[i] < warmFactor || isCatchingUp
 		if h.IsLocal() || !isCold {
 			continue
@@ -193,7 +199,7 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 		}
 		pacers[h.ID] = hostPacer
 		allowedWeight := maxShare * factors[i] * float64(h.Weight)
-		cold[i] = coldHost{pacer: hostPacer, interval: int64(pickUnits * totalWeight / allowedWeight)}
+		cold[i] = coldHost{pace: hostPacer.limitTo(allowedWeight/totalWeight, slowStartBurst)}
 	}
 	p.pacers = pacers
 	return cold
@@ -211,29 +217,6 @@ func (p *slowStart) warmHosts(s *lb.Snapshot) *lb.Snapshot {
 	return &warmOnly
 }
 
-// A pacer spaces the connections of a cold host. Its clock counts picks, not time.
-type pacer struct {
-	next atomic.Int64 // when the host's next connection is due
-}
-
-const (
-	// pickUnits is how far a pacer's clock advances with each pick. An interval need not be a whole number of picks.
-	pickUnits = 1 << 16
-	// pacerBurst is how many connections a host may be ahead of its pace. Random choices bunch connections,
-	// and a lower limit would turn connections away from hosts that are within bounds.
-	pacerBurst = 4
-)
-
-// allow counts a connection at the given time, if the pace permits it. It refuses if another
-// goroutine counts one at the same moment.
-func (p *pacer) allow(at, interval int64) bool {
-	due := p.next.Load()
-	if due-(pacerBurst-1)*interval > at {
-		return false
-	}
-	return p.next.CompareAndSwap(due, max(due, at)+interval)
-}
-
 type slowStart struct {
 	all, warm lb.Picker
 	cold      []coldHost // by host
@@ -245,7 +228,7 @@ func (p *slowStart) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	c := p.all.Pick(f, now)
 	if c.Action == lb.Redirect {
 		cold := &p.cold[c.Host]
-		if cold.pacer != nil && !cold.pacer.allow(at, cold.interval) {
+		if cold.pacer != nil && !cold.take(at) {
 			f.Conn = ^f.Conn // with the same draws, the connection would go to the host's neighbours
 			return p.warm.Pick(f, now)
 		}

@@ -103,7 +103,7 @@ func (c *Record) describe(seen []Candidate, self string) string {
 	if redirected {
 		server = chosen
 	}
-	paced := c.findPaced(seen, server)
+	paced := c.findPaced(seen, own, server)
 	switch {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
@@ -138,13 +138,16 @@ func (c *Record) describe(seen []Candidate, self string) string {
 
 // findPaced returns a host that the default policy has passed over although it is far behind the serving host, and has no
 // longer queue. It returns nil if there is none.
-func (c *Record) findPaced(seen []Candidate, server int) *Candidate {
+func (c *Record) findPaced(seen []Candidate, own, server int) *Candidate {
 	policy, isDefault := c.summary.policy.(policies.LeastConnections)
 	if !isDefault || policy.IgnoreWaiting || server < 0 {
 		return nil
 	}
 	loadOf := func(i int) loadrule.Load {
 		return loadrule.Load{Conns: int64(c.conns[i]), Waiting: int64(c.waiting[i]), Weight: int64(seen[i].Weight)}
+	}
+	if own >= 0 && loadOf(own).Waiting > loadrule.QueueLimit(loadOf(server).Waiting) {
+		return nil // The serving host has relieved this host's queue, whatever the connections of others are.
 	}
 	for i := range seen {
 		isComparable := seen[i].Eligible && seen[i].Waiting != nil && seen[i].Price == 0
