@@ -17,11 +17,15 @@ func newExactView(s *simulation) *exactView {
 	for i := range s.hosts {
 		s.hosts[i].table = s.newTable(int32(i), reports.TableConfig{})
 	}
-	v.setHostState(0, up)
+	v.listHosts()
 	return v
 }
 
-func (v *exactView) setHostState(int32, state) {
+func (v *exactView) resetHost(int32) { v.listHosts() }
+func (v *exactView) noteDrain(int32) { v.listHosts() }
+
+// listHosts replaces the hosts that all balancers share.
+func (v *exactView) listHosts() {
 	v.hosts, v.version = make([]lb.Host, 0, len(v.simulation.hosts)), v.version+1
 	for i := range v.simulation.hosts {
 		h := &v.simulation.hosts[i]
@@ -44,7 +48,7 @@ func (v *exactView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	}
 	if c.state.built != v.version {
 		c.snapshot = &lb.Snapshot{
-			Hosts: v.hosts, Taken: origin + v.now,
+			Hosts: v.hosts, Taken: policyClock(v.now),
 		}
 		c.picker, c.state.built = c.policy.Build(c.snapshot), v.version
 	}

@@ -82,11 +82,6 @@ func (h *host) addServed(change int32, now time.Duration) {
 	h.served, h.changed = h.served+change, now
 }
 
-// addWaiting records that the number of requests without a response changes at now.
-func (h *host) addWaiting(change int32, now time.Duration) {
-	h.meter.Sample(int(h.waiting.Add(change)), now/stretch)
-}
-
 // takeUtilization returns the share of slots that was busy since the last report.
 func (h *host) takeUtilization(slots int, now time.Duration) float64 {
 	h.addServed(0, now)

@@ -28,7 +28,7 @@ func (p loadInterpretation) Build(s *lb.Snapshot) lb.Picker {
 			q.hosts, ages = append(q.hosts, level{host: i, conns: float64(h.Estimate())}), ages+h.Age
 		}
 	}
-	q.reported = s.Taken - ages/time.Duration(max(len(q.hosts), 1))
+	q.reported = s.Taken - ages/time.Duration(max(len(q.hosts), 1))/stretch
 	slices.SortStableFunc(q.hosts, func(a, b level) int { return cmp.Compare(a.conns, b.conns) })
 	for k := 1; k < len(q.hosts); k++ {
 		q.hosts[k].cost = q.hosts[k-1].cost + float64(k)*(q.hosts[k].conns-q.hosts[k-1].conns)
@@ -39,7 +39,7 @@ func (p loadInterpretation) Build(s *lb.Snapshot) lb.Picker {
 type levels struct {
 	loadInterpretation
 	hosts    []level       // the lowest first
-	reported time.Duration // when their reports were made, on average
+	reported time.Duration // when their reports were made, on average, on the policyClock
 	self     int
 }
 
@@ -55,7 +55,7 @@ func (p *levels) Pick(f lb.Flow, now time.Duration) lb.Choice {
 		return lb.Choice{}
 	}
 	// The basic rule's shares are those of the aggressive rule at a random time in the period.
-	elapsed := max(now-p.reported, 0)
+	elapsed := max(now-p.reported, 0) * stretch
 	if !p.aggressive {
 		elapsed = time.Duration(hash(0, f.Conn) % uint64(p.period+1))
 	}

@@ -67,20 +67,23 @@ func (v *partialView) indexOf(c *balancer, host int32) int {
 	return at
 }
 
-func (v *partialView) setHostState(n int32, to state) {
-	h := &v.hosts[n]
-	if to != draining {
-		h.table = v.newTable(n, reports.TableConfig{})
+func (v *partialView) resetHost(n int32) {
+	v.hosts[n].table = v.newTable(n, reports.TableConfig{})
+	if v.sc.Routers == 0 {
+		v.resetSnapshot(&v.balancers[n])
 	}
+}
+
+func (v *partialView) noteDrain(n int32) {
 	if v.sc.Routers > 0 {
 		return
 	}
 	c := &v.balancers[n]
-	if to != draining {
-		v.resetSnapshot(c)
-		return
+	own := &c.state.snapshot.Hosts[v.indexOf(c, n)]
+	own.Flags = lb.Local
+	if v.hosts[n].state == draining {
+		own.Flags |= lb.Draining
 	}
-	c.state.snapshot.Hosts[v.indexOf(c, n)].Flags |= lb.Draining
 	c.state.dirty = true
 }
 
@@ -104,7 +107,7 @@ func (v *partialView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	own := &c.state
 	if c.picker == nil || own.dirty && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
 		v.updateAges(c)
-		own.snapshot.Taken = origin + v.now
+		own.snapshot.Taken = policyClock(v.now)
 		c.picker = c.policy.Build(&own.snapshot)
 		own.dirty, own.taken = false, v.now
 	}

@@ -52,6 +52,8 @@ type Scenario struct {
 	Think    float64 `json:"think,omitempty"`
 	// KeepAlive is how long a connection stays open after its last response.
 	KeepAlive float64 `json:"keep_alive,omitempty"`
+	// HiddenRequests says that simulated hosts cannot count waiting requests, as with downloads and HTTP/3.
+	HiddenRequests bool `json:"hidden_requests,omitempty"`
 	// Protocol is what the clients of a real cluster speak with KeepAlive: "HTTP/1.1" (the default) or "HTTP/2".
 	Protocol string `json:"protocol,omitempty"`
 	// Unanswered gives a real cluster with KeepAlive further connections, which wait and cost nothing: "polls" are 300

@@ -37,13 +37,20 @@ func (s *simulation) admit(i int32) {
 		s.removeConn(i) // its host died
 		return
 	}
-	h.addWaiting(+1, s.now)
+	s.addWaiting(h, +1)
 	s.onCountChange(c.server)
 	if s.sc.Slots > 0 && int(h.served) >= s.sc.Slots {
 		h.enqueue(&s.conns, i)
 		return
 	}
 	s.serve(h, i)
+}
+
+// addWaiting records that the number of a host's requests without a response changes, if routers can see that.
+func (s *simulation) addWaiting(h *host, change int32) {
+	if !s.sc.HiddenRequests {
+		h.meter.Sample(int(h.waiting.Add(change)), s.now/stretch)
+	}
 }
 
 // serve begins to serve a connection.
@@ -68,7 +75,7 @@ func (s *simulation) finish(i int32) {
 		return
 	}
 	h.addServed(-1, s.now)
-	h.addWaiting(-1, s.now)
+	s.addWaiting(h, -1)
 	answered := s.now + c.detour
 	s.tally.addFinished(s.now, answered-c.arrived, time.Duration(float64(c.work)/h.speed))
 	switch {
@@ -166,7 +173,7 @@ func (s *simulation) killHost(h *host) {
 		s.removeConn(i)
 	}
 	h.first, h.idle = none, nil
-	h.addWaiting(-h.waiting.Load(), s.now)
+	s.addWaiting(h, -h.waiting.Load())
 	for len(h.share.ends) > 0 {
 		s.removeConn(h.share.pop())
 	}

@@ -47,20 +47,20 @@ func newSharedView(s *simulation) *sharedView {
 		s.balancers[i].state.changes = map[int32]correction{}
 	}
 	for i := range s.hosts {
-		v.setHostState(int32(i), s.hosts[i].state)
+		v.resetHost(int32(i))
 	}
 	return v
 }
 
-func (v *sharedView) setHostState(n int32, to state) {
-	if to != draining {
-		v.hosts[n].table = v.newTable(n, reports.TableConfig{})
-	}
-	if v.sc.Routers == 0 && to == gone {
+func (v *sharedView) resetHost(n int32) {
+	v.hosts[n].table = v.newTable(n, reports.TableConfig{})
+	if v.sc.Routers == 0 && v.hosts[n].state == gone {
 		v.activate(nil)
 		clear(v.balancers[n].state.changes)
 	}
 }
+
+func (v *sharedView) noteDrain(int32) {} // The host's report tells the table.
 
 func (v *sharedView) receivers(int32) ([]int32, bool) { return soleReceiver, true }
 
@@ -99,7 +99,7 @@ func (v *sharedView) indexOf(host int32) int32 {
 func (v *sharedView) takeSnapshot() {
 	v.activate(nil)
 	v.snapshot = v.table.Snapshot(serviceName, clock(v.now))
-	v.snapshot.Taken = origin + v.now
+	v.snapshot.Taken = policyClock(v.now)
 	v.dirty, v.taken = false, v.now
 	for i := range v.balancers {
 		v.balancers[i].picker = nil

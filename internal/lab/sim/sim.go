@@ -176,13 +176,12 @@ func (s *simulation) scheduleFirstEvents() {
 	for i, e := range s.sc.Events {
 		s.events.push(event{lifetimes(e.At), script, int32(i)})
 	}
-	if s.sc.Sites > 0 { // without prices, no policy reads the waits
-		s.measureWaits()
-	}
 	if s.sc.Period == 0 {
 		return
 	}
-	if s.sc.View == viewTables { // a new host's hold-down lasts two periods
+	if s.sc.View == viewTables {
+		s.measureWaits()
+		// A new host's hold-down lasts two periods.
 		for _, s.now = range []time.Duration{-2 * s.period(), -s.period()} {
 			s.exchangeFirstReports()
 		}
@@ -331,13 +330,17 @@ func (s *simulation) applyEvent(e Event) {
 		case e.What == "drain" && h.state == up:
 			h.state = draining
 			h.table.SetState(reports.Draining)
-			s.view.setHostState(int32(e.Host+i), h.state)
+			s.view.noteDrain(int32(e.Host + i))
+		case e.What == "return" && h.state == draining:
+			h.state = up
+			h.table.SetState(reports.Up)
+			s.view.noteDrain(int32(e.Host + i))
 		case e.What == "die" && h.state != gone:
 			s.killHost(h)
-			s.view.setHostState(int32(e.Host+i), h.state)
-		case (e.What == "join" || e.What == "return") && h.state != up:
+			s.view.resetHost(int32(e.Host + i))
+		case (e.What == "join" || e.What == "return") && h.state == gone:
 			h.state = up
-			s.view.setHostState(int32(e.Host+i), h.state)
+			s.view.resetHost(int32(e.Host + i))
 		case e.What == "reload":
 			s.closeIdle(int32(e.Host+i), s.now)
 			continue

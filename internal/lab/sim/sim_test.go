@@ -203,18 +203,26 @@ func TestEvents(t *testing.T) {
 
 func last(r Result) Point { return r.Series[len(r.Series)-1] }
 
-// TestDrain checks that a draining host ends up empty, in every view.
+// TestDrain checks that a draining host ends up empty, and serves again when it returns, in every view.
 func TestDrain(t *testing.T) {
 	for _, view := range []string{"tables", "shared", "partial", ""} {
-		s, err := newSimulation(Scenario{Hosts: 4, Load: 0.5, View: view, Period: periodOf(view), Events: []Event{{At: 50, Host: 2, What: "drain"}}})
+		events := []Event{{At: 50, Host: 2, What: "drain"}, {At: 101, Host: 2, What: "return"}}
+		s, err := newSimulation(Scenario{Hosts: 4, Load: 0.5, Entry: "one", View: view, Period: periodOf(view), Events: events})
 		require.NoError(t, err)
-		for s.now.Seconds() < 100 {
-			e := s.events.pop()
-			s.now = e.at
-			s.handle(e)
+		runUntil := func(lifetime float64) {
+			for s.now.Seconds() < lifetime {
+				e := s.events.pop()
+				s.now = e.at
+				s.handle(e)
+			}
 		}
+		runUntil(100)
 		require.Zero(t, s.hosts[2].conns.Load(), "view %q", view)
 		require.Positive(t, s.hosts[1].conns.Load()+s.hosts[0].conns.Load()+s.hosts[3].conns.Load())
+
+		before := s.hosts[2].begun
+		runUntil(130)
+		require.Greater(t, s.hosts[2].begun, before, "view %q", view)
 	}
 }
 

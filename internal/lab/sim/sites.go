@@ -10,12 +10,15 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// RealLifetime is how long a lifetime lasts in a real cluster that runs a scenario. Prices and mean waits depend on
-// absolute times, so the simulator computes them at this scale, too.
+// RealLifetime is how long a lifetime lasts in a real cluster that runs a scenario. Prices, mean waits and the
+// default policy's rules depend on absolute times, so the simulator runs them at this scale, too.
 const RealLifetime = 100 * time.Millisecond
 
 // stretch is how many times longer everything takes on the simulator's clock, where a lifetime is a second.
 const stretch = time.Second / RealLifetime
+
+// policyClock converts a time for Snapshot.Taken and Pick, which see the time of a real cluster.
+func policyClock(now time.Duration) time.Duration { return origin + now/stretch }
 
 func (sc *Scenario) validateSites() error {
 	switch {
@@ -51,7 +54,7 @@ func (s *simulation) setPrices(c *balancer) {
 		h := &c.snapshot.Hosts[i]
 		roundTrip := 2 * s.oneWay(c.ownHost, hostIndex(h.ID)) / stretch
 		path := price.Path{RoundTrip: roundTrip, IsFar: roundTrip >= price.FarRoundTrip, RepliesReturn: true}
-		h.Price = path.Price(false) * stretch
+		h.Price = path.Price(false)
 	}
 }
 
@@ -62,7 +65,9 @@ func (s *simulation) measureWaits() {
 	for i := range s.hosts {
 		h := &s.hosts[i]
 		rate, meanWait := h.meter.Read(h.begun, s.now/stretch)
-		h.table.SetWait(serviceName, rate/float64(stretch), meanWait*stretch, clock(s.now), interval)
+		h.table.SetWait(serviceName, rate, meanWait, clock(s.now), interval)
+	}
+	for i := range s.balancers {
 		s.balancers[i].state.dirty = true
 	}
 }

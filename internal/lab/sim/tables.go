@@ -2,6 +2,7 @@ package sim
 
 import (
 	"slices"
+	"sync"
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -17,7 +18,7 @@ type tablesView struct {
 func newTablesView(s *simulation) *tablesView {
 	v := &tablesView{s, newSubscriptions(s)}
 	for i := range s.hosts {
-		v.setHostState(int32(i), s.hosts[i].state)
+		v.resetHost(int32(i))
 	}
 	if s.sc.Routers > 0 {
 		for i := range s.balancers {
@@ -51,31 +52,38 @@ func (v *tablesView) resetTable(c *balancer, b *reports.Table) {
 		n = len(v.hosts)
 	}
 	c.state.table, c.state.counts, c.state.redirected, c.state.dirty = b, make([]atomic.Int32, n), 0, true
+	c.state.memory = new(sync.Map)
+	c.state.joinedAt = v.now + 2*v.period()
 	b.Snapshot(serviceName, clock(v.now)) // so that the table asks for the counters from now on
 }
 
-func (v *tablesView) setHostState(n int32, to state) {
+func (v *tablesView) resetHost(n int32) {
 	h := &v.hosts[n]
 	if v.sc.Routers > 0 {
-		if to != draining {
-			h.table = v.newTable(n, reports.TableConfig{})
-		}
+		h.table = v.newTable(n, reports.TableConfig{})
 		return
 	}
 	c := &v.balancers[n]
-	if to != draining {
-		h.table = v.newTable(n, v.config(c))
-		h.notices = v.newNotices(n)
-		v.resetTable(c, h.table)
+	h.table = v.newTable(n, v.config(c))
+	h.notices = v.newNotices(n)
+	v.resetTable(c, h.table)
+}
+
+func (v *tablesView) noteDrain(n int32) {
+	if v.sc.Routers == 0 {
+		v.balancers[n].state.dirty = true
 	}
-	c.state.dirty = true
 }
 
 func (v *tablesView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	own := &c.state
 	if c.picker == nil || own.dirty && v.now-own.taken >= lifetimes(v.sc.Rebuild) {
 		c.snapshot = own.table.Snapshot(serviceName, clock(v.now))
-		c.snapshot.Taken = origin + v.now
+		c.snapshot.Taken = policyClock(v.now)
+		c.snapshot.Excluded = listExcluded(c.snapshot)
+		if v.now >= own.joinedAt { // A node asks no policy before that.
+			c.snapshot.Memory = own.memory
+		}
 		v.setPrices(c)
 		if c.ownHost != none && v.hosts[c.ownHost].notices != nil {
 			v.hosts[c.ownHost].notices.Attach(serviceName, c.snapshot, own.redirected)
@@ -84,6 +92,17 @@ func (v *tablesView) pick(c *balancer, f lb.Flow) (int32, bool) {
 		own.dirty, own.taken = false, v.now
 	}
 	return v.choose(c, f)
+}
+
+// listExcluded returns lb.Snapshot.Excluded.
+func listExcluded(s *lb.Snapshot) map[string]string {
+	excluded := make(map[string]string)
+	for i := range s.Hosts {
+		if !s.Hosts[i].Eligible() {
+			excluded[s.Hosts[i].ID] = "it does not serve"
+		}
+	}
+	return excluded
 }
 
 func (v *tablesView) addConns(c *balancer, host int32, by int32) {

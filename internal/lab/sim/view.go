@@ -3,6 +3,7 @@ package sim
 import (
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,8 +23,10 @@ type view interface {
 	receivers(host int32) (list []int32, broadcast bool)
 	// receive delivers a report to one of the receivers, which may keep it.
 	receive(receiver int32, r *reports.Report)
-	// setHostState records that a host has joined, drains or is gone.
-	setHostState(host int32, to state)
+	// resetHost records that a host has joined or is gone. It knows nothing from then on.
+	resetHost(host int32)
+	// noteDrain records that a host has begun or ended a drain.
+	noteDrain(host int32)
 }
 
 // A viewState is what a view stores for a balancer. Each kind of view uses its own part.
@@ -34,6 +37,8 @@ type viewState struct {
 
 	// For a view with tables:
 	table      *reports.Table
+	memory     *sync.Map     // lb.Snapshot.Memory
+	joinedAt   time.Duration // from when on it has heard its peers
 	taken      time.Duration
 	counts     []atomic.Int32 // its connections, by peer
 	redirected int            // their sum
@@ -63,7 +68,7 @@ func (s *simulation) newView() view {
 // choose asks a balancer's picker. If no host may serve, a host serves the connection
 // itself, and a router refuses it.
 func (s *simulation) choose(c *balancer, f lb.Flow) (server int32, ok bool) {
-	choice := c.picker.Pick(f, origin+s.now)
+	choice := c.picker.Pick(f, policyClock(s.now))
 	switch {
 	case choice.Action == lb.Redirect:
 		return hostIndex(c.snapshot.Hosts[choice.Host].ID), true

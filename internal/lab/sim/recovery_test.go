@@ -1,0 +1,112 @@
+package sim
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+const (
+	defaultPolicy = "least-connections"
+	papersRule    = "least-connections:waiting=ignore"
+	dnsAlone      = "stay"
+)
+
+// runExample simulates a scenario of examples/simulate with a policy.
+func runExample(t *testing.T, file, policy string) Result {
+	var study Study
+	require.NoError(t, ReadStudy("../../../examples/simulate/scenarios/"+file, &study))
+	study.Scenario.Policy = policy
+	return run(t, study.Scenario)
+}
+
+func TestSlowHostRecoversFromACrowd(t *testing.T) {
+	t.Parallel()
+	p99 := func(policy string) float64 { return runExample(t, "slow-host.json", policy).P99 }
+	require.Less(t, p99(defaultPolicy), 1.25*p99(papersRule))
+	require.Greater(t, p99(dnsAlone), 2*p99(papersRule), "the control")
+}
+
+func TestDeployFloodsNoHost(t *testing.T) {
+	t.Parallel()
+	p99 := func(policy string) float64 { return runExample(t, "deploy.json", policy).P99 }
+	require.Less(t, p99(defaultPolicy), 1.25*p99(dnsAlone))
+	require.Greater(t, p99(papersRule), 2*p99(dnsAlone), "the control")
+}
+
+// Plain least connections corrects itself after any disturbance. The default policy's further rules must not lose that.
+func TestDefaultPolicyRecovers(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(skip.Size(4, 64)) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			sc := drawDisturbedCluster(seed)
+			sc.Policy = papersRule
+			paper := run(t, sc)
+			sc.Policy = defaultPolicy
+			ours := run(t, sc)
+
+			require.Positive(t, ours.Redirected)
+			require.Less(t, ours.Mean, 1.25*paper.Mean, "%+v", sc)
+			require.Greater(t, float64(ours.Finished), 0.97*float64(paper.Finished), "%+v", sc)
+		})
+	}
+}
+
+// drawDisturbedCluster returns unequal hosts with equal weights, and one disturbance. The measurement begins two minutes
+// after the disturbance has ended.
+func drawDisturbedCluster(seed uint64) Scenario {
+	const (
+		second  = float64(stretch) // in lifetimes
+		begins  = 40 * second
+		ends    = begins + 10*second
+		settled = ends + 120*second
+	)
+	random := rand.New(rand.NewPCG(seed, 0))
+	oneOf := func(values ...float64) float64 { return values[random.IntN(len(values))] }
+	sc := Scenario{
+		Seed: seed, Hosts: 2 + random.IntN(5), Weights: []int{100}, Load: oneOf(0.4, 0.55, 0.7),
+		Entry:  []string{"uniform", "zipf:s=1", "one"}[random.IntN(3)],
+		Period: 5, Least: 0.5, Rebuild: 5, Hop: 0.002, Warm: settled, Length: settled + 120*second,
+	}
+
+	// A fast host can finish 20 requests in a second.
+	var fastest float64
+	switch random.IntN(3) {
+	case 0: // downloads of five seconds
+		fastest = 0.02
+		sc.Slots = 100
+		sc.HiddenRequests = true
+	case 1: // downloads that share an uplink
+		fastest = 2
+		sc.Sharing = true
+		sc.HiddenRequests = true
+	case 2: // visitors with keep-alive
+		fastest = 0.5
+		sc.Slots = 4
+		sc.Requests = 3
+		sc.Think = 0.5
+		sc.KeepAlive = oneOf(2, 20) * second
+	}
+	sc.Speeds = []float64{fastest}
+	for range sc.Hosts - 1 {
+		sc.Speeds = append(sc.Speeds, fastest*oneOf(0.15, 0.5, 1))
+	}
+
+	host := random.IntN(sc.Hosts)
+	switch what := []string{"crowd", "reload", "drain", "die", "speed"}[random.IntN(5)]; what {
+	case "crowd":
+		sc.Crowd = Crowd{At: begins, For: second, Times: oneOf(8, 30)}
+	case "reload":
+		sc.Events = []Event{{At: begins, Host: host, What: what}}
+	case "drain", "die":
+		sc.Events = []Event{{At: begins, Host: host, What: what}, {At: ends, Host: host, What: "return"}}
+	case "speed":
+		usual := sc.Speeds[host]
+		sc.Events = []Event{{At: begins, Host: host, What: what, Speed: usual / 10}, {At: ends, Host: host, What: what, Speed: usual}}
+	}
+	return sc
+}
