@@ -16,7 +16,7 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 	counter(s.Hosts[0].Live).Store(7)
 	ResourceLoad{}.Build(s)
 	require.EqualValues(t, 7, s.Hosts[0].Estimate())
-	require.Zero(t, rebaseLocalCount(s).Hosts[0].Estimate(), "the copy counts from now")
+	require.Zero(t, rebaseLocalCount(s).Hosts[0].LiveDelta(), "the copy counts from now")
 }
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
@@ -136,7 +136,7 @@ func TestAveragesOfOneReport(t *testing.T) {
 	s := snapshotOf(-1, 0)
 	h := &s.Hosts[0]
 	h.Load.CPU = 0.5
-	require.Equal(t, 0.5, averageUse(s)[0])
+	require.Equal(t, 0.5, resourceID{index: 0}.averageUse(s))
 }
 
 func TestLoneHostRefusesOnlyWhenFull(t *testing.T) {

@@ -2,6 +2,7 @@ package policies
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
@@ -12,9 +13,13 @@ import (
 // A host without room for one more connection gets none. If no host has room, the connection is
 // refused or served here, as WhenFull says. Distant peers get only the [Spillover].
 //
-// The free share is 1 minus the reported share and Headroom, and minus Demand for each
-// connection that this entry host has redirected since the report. If a host does not report
-// a resource, the average of the others counts.
+// The free share is 1 minus the used share and Headroom, and minus Demand for each connection
+// that this entry host has sent to the host since its report. The used share is the greatest of these:
+//
+//   - The reported share. If a host does not report a resource, the average of the others counts.
+//   - Demand for each of the host's connections. This alone counts for a resource that nobody measures.
+//   - The host's usual share in the last minute, plus Demand for each connection beyond its usual ones.
+//     So a crowd counts before the measurements show it. This needs [lb.Snapshot.Memory].
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
 // Servers", ICDCS 1997.
@@ -28,7 +33,7 @@ type ResourceLoad struct {
 	// Demand is what one connection takes, as a share of each resource of a host.
 	Demand lb.Resources
 	// NamedDemand is the same for [lb.Host.NamedResources], by name; do not change it afterwards.
-	// If neither is given, a connection takes a thousandth of every resource.
+	// If neither is given, only the reported shares count, and a new connection takes a thousandth of every resource.
 	NamedDemand map[string]float32
 	// DemandAt is the weight of the host on which Demand was measured: on a host of twice
 	// the weight it is half as much. 0 means that Demand is the same on all.
@@ -49,11 +54,40 @@ const AllHosts = -1
 // defaultDemand is so small that the most used resource decides.
 const defaultDemand = 0.001
 
-// numResources is the number of fields in lb.Resources.
-const numResources = 4
+// A resourceID names a resource: a field of lb.Resources by its index, or else an lb.NamedResource.
+type resourceID struct {
+	index   int
+	isNamed bool
+	name    string
+}
 
-func resourceArray(r lb.Resources) [numResources]float64 {
-	return [numResources]float64{float64(r.CPU), float64(r.Memory), float64(r.Disk), float64(r.Network)}
+func resourceArray(r lb.Resources) [4]float32 {
+	return [...]float32{r.CPU, r.Memory, r.Disk, r.Network}
+}
+
+// usedAt returns the share of the resource that a host reports as used. It is negative if the share is unknown.
+func (id resourceID) usedAt(h *lb.Host) float64 {
+	if !id.isNamed {
+		return float64(resourceArray(h.Load)[id.index])
+	}
+	for _, r := range h.NamedResources {
+		if r.Name == id.name {
+			return float64(r.Used)
+		}
+	}
+	return -1
+}
+
+// averageUse returns the mean share over the eligible hosts that report the resource, or 0 if none does.
+func (id resourceID) averageUse(s *lb.Snapshot) float64 {
+	var sum, reporting float64
+	for _, i := range eligibleHosts(s) {
+		if used := id.usedAt(&s.Hosts[i]); used >= 0 {
+			sum += used
+			reporting++
+		}
+	}
+	return sum / max(reporting, 1)
 }
 
 // Build implements [lb.Policy].
@@ -83,90 +117,66 @@ func (p ResourceLoad) build(s *lb.Snapshot) *resourceLoad {
 	if p.D < 0 {
 		r.draw = AllHosts
 	}
-	namedAverage := averageNamedUse(s)
-	if p.Demand == (lb.Resources{}) && len(p.NamedDemand) == 0 {
-		p.NamedDemand = make(map[string]float32)
-		for name := range namedAverage {
-			p.NamedDemand[name] = defaultDemand
+	r.room = slices.Repeat([]float64{math.Inf(1)}, len(s.Hosts))
+	for resource, demand := range p.demands(s) {
+		if demand > 0 {
+			p.limitRoom(r.room, s, resource, float64(demand))
 		}
-		p.Demand = lb.Resources{CPU: defaultDemand, Memory: defaultDemand, Disk: defaultDemand, Network: defaultDemand}
-	}
-	r.room = make([]float64, len(s.Hosts))
-	average := averageUse(s)
-	for i := range s.Hosts {
-		r.room[i] = p.room(&s.Hosts[i], average, namedAverage)
 	}
 	return r
 }
 
-// room returns how many more connections fit on a host, according to its report.
-func (p ResourceLoad) room(h *lb.Host, average [numResources]float64, namedAverage map[string]float64) float64 {
-	demand := resourceArray(p.Demand)
-	scale := 1.0
-	least := math.Inf(1)
-	if p.DemandAt > 0 && h.Weight > 0 {
-		scale = float64(p.DemandAt) / float64(h.Weight)
+func (p ResourceLoad) knowsDemand() bool {
+	return p.Demand != (lb.Resources{}) || len(p.NamedDemand) > 0
+}
+
+// demands returns what a connection takes of each resource.
+func (p ResourceLoad) demands(s *lb.Snapshot) map[resourceID]float32 {
+	demands := make(map[resourceID]float32)
+	for index, demand := range resourceArray(p.Demand) {
+		demands[resourceID{index: index}] = demand
 	}
-	// limit lowers least to the room that one resource leaves.
-	limit := func(used, average, demand float64) {
+	for name, demand := range p.NamedDemand {
+		demands[resourceID{isNamed: true, name: name}] = demand
+	}
+	if p.knowsDemand() {
+		return demands
+	}
+	for resource := range demands {
+		demands[resource] = defaultDemand
+	}
+	for _, i := range eligibleHosts(s) {
+		for _, r := range s.Hosts[i].NamedResources {
+			demands[resourceID{isNamed: true, name: r.Name}] = defaultDemand
+		}
+	}
+	return demands
+}
+
+// limitRoom lowers the room of each host to the number of further connections that one resource allows.
+func (p ResourceLoad) limitRoom(room []float64, s *lb.Snapshot, resource resourceID, demand float64) {
+	average := resource.averageUse(s)
+	usualUses := updateUsualUses(s, resource)
+	for i := range s.Hosts {
+		h := &s.Hosts[i]
+		demandHere := demand
+		if p.DemandAt > 0 && h.Weight > 0 {
+			demandHere *= float64(p.DemandAt) / float64(h.Weight)
+		}
+		used := resource.usedAt(h)
 		if used < 0 {
 			used = average
 		}
-		if demand > 0 {
-			free := 1 - used - float64(p.Headroom)
-			least = min(least, free/(demand*scale))
+		if p.knowsDemand() {
+			conns := float64(h.Conns)
+			usual := usualUses[h.ID]
+			// What other programs have freed is free at once, however much is usual.
+			expected := min(usual.share, used) + (conns-usual.conns)*demandHere
+			used = max(used, conns*demandHere, expected)
 		}
+		free := 1 - used - float64(p.Headroom)
+		room[i] = min(room[i], free/demandHere)
 	}
-	for k, used := range resourceArray(h.Load) {
-		limit(used, average[k], demand[k])
-	}
-	for name, demand := range p.NamedDemand {
-		limit(namedUse(h, name), namedAverage[name], float64(demand))
-	}
-	return least
-}
-
-// namedUse returns the used share of a host's named resource. It is negative if the share is unknown.
-func namedUse(h *lb.Host, name string) float64 {
-	for _, r := range h.NamedResources {
-		if r.Name == name {
-			return float64(r.Used)
-		}
-	}
-	return -1
-}
-
-// averageUse returns the mean of each resource over the eligible hosts that report it, or 0
-// if none does.
-func averageUse(s *lb.Snapshot) (mean [numResources]float64) {
-	var reporting [numResources]float64
-	for _, i := range eligibleHosts(s) {
-		for k, used := range resourceArray(s.Hosts[i].Load) {
-			if used >= 0 {
-				mean[k] += used
-				reporting[k]++
-			}
-		}
-	}
-	for k := range mean {
-		mean[k] /= max(reporting[k], 1)
-	}
-	return mean
-}
-
-// averageNamedUse is averageUse for the named resources.
-func averageNamedUse(s *lb.Snapshot) map[string]float64 {
-	mean := map[string]float64{}
-	reporting := map[string]float64{}
-	for _, i := range eligibleHosts(s) {
-		for _, r := range s.Hosts[i].NamedResources {
-			if r.Used >= 0 {
-				reporting[r.Name]++
-				mean[r.Name] += (float64(r.Used) - mean[r.Name]) / reporting[r.Name]
-			}
-		}
-	}
-	return mean
 }
 
 type resourceLoad struct {

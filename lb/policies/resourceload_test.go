@@ -5,7 +5,9 @@ import (
 	"math/big"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -99,8 +101,12 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 		if memory < 0 {
 			memory = sum / max(known, 1)
 		}
-		cpu := 0.25 / (1 - float64(h.Load.CPU) - sent*0.25)
-		mem := 0.125 / (1 - memory - sent*0.125)
+		conns := float64(h.Conns)
+		if h.IsLocal() {
+			conns = float64(h.Estimate())
+		}
+		cpu := 0.25 / (1 - max(float64(h.Load.CPU), conns*0.25) - sent*0.25)
+		mem := 0.125 / (1 - max(memory, conns*0.125) - sent*0.125)
 		if factor := max(cpu, mem); cpu > 0 && mem > 0 && factor < 1 {
 			return factor
 		}
@@ -156,7 +162,7 @@ func TestLoadFactor(t *testing.T) {
 		{"more used than there is", lb.Resources{CPU: 0.1}, lb.Resources{CPU: 1.5}, math.Inf(1)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			room := ResourceLoad{Demand: tt.demand}.room(&lb.Host{Load: tt.used}, [numResources]float64{}, nil)
+			room := ResourceLoad{Demand: tt.demand}.build(&lb.Snapshot{Hosts: []lb.Host{{Load: tt.used}}}).room[0]
 			if factor := 1 / max(room, 0); math.IsInf(tt.want, 1) {
 				require.True(t, math.IsInf(factor, 1))
 			} else {
@@ -194,6 +200,53 @@ func TestResourceAdmission(t *testing.T) {
 			counter(s.Hosts[0].Live).Add(-1)
 			require.Equal(t, lb.Choice{Action: lb.Redirect}, picker.Pick(lb.Flow{}, 0), "one has ended")
 		})
+	}
+}
+
+// A connection takes a hundredth of the memory. For ten seconds, 20 clients come in a second, and stay. The host reports
+// twice a second, and its measurement follows the truth within about five seconds, as that of the command does.
+func TestAdmissionOfACrowd(t *testing.T) {
+	for name, tt := range map[string]struct {
+		others     float64 // what other programs use
+		isMeasured bool
+		lag        time.Duration
+		fit        float64
+	}{
+		"nobody measures it":         {fit: 100},
+		"the measurement lags":       {isMeasured: true, lag: 5 * time.Second, fit: 100},
+		"other programs use half":    {isMeasured: true, lag: 5 * time.Second, others: 0.5, fit: 50},
+		"no connection counts twice": {isMeasured: true, others: 0.5, fit: 50},
+	} {
+		for hostName, flags := range map[string]lb.Flags{"this host": lb.Local, "a peer": 0} {
+			t.Run(hostName+"/"+name, func(t *testing.T) {
+				const period = 500 * time.Millisecond
+				policy := ResourceLoad{Demand: lb.Resources{Memory: 0.01}, WhenFull: lb.Refuse}
+				s := lb.Snapshot{Memory: new(sync.Map)}
+				admitted := newGauge()
+				measured := tt.others
+				for range 20 {
+					truth := tt.others + 0.01*float64(admitted.Load())
+					measured += (truth - measured) * float64(period) / float64(max(tt.lag, period))
+					host := lb.Host{ID: "h", Weight: 1, Flags: flags, Live: admitted, Load: lb.Resources{Memory: -1}}
+					if tt.isMeasured {
+						host.Load.Memory = float32(measured)
+					}
+					if !host.IsLocal() {
+						host.Conns = uint32(admitted.Load())
+						host.LiveAtReport = admitted.Load()
+					}
+					s.Hosts = []lb.Host{host}
+					s.Taken += period
+					picker := policy.Build(&s)
+					for range 10 {
+						if picker.Pick(lb.Flow{}, s.Taken).Action != lb.Refuse {
+							counter(admitted).Add(1)
+						}
+					}
+				}
+				require.InDelta(t, tt.fit, admitted.Load(), 3)
+			})
+		}
 	}
 }
 

@@ -1,19 +1,21 @@
 package policies
 
 import (
+	"math"
 	"slices"
 
 	"github.com/carom-dpr/carom/lb"
 )
 
-// rebaseLocalCount returns a snapshot in which the local host's LiveDelta starts at 0 now, as those of the
-// others start at their reports. Its resources are as old as the snapshot, so only later connections add to
+// rebaseLocalCount returns a snapshot in which the local host seems to have reported its connections just now, so that
+// its LiveDelta starts at 0. Its resources are as old as the snapshot, so only later connections add to
 // them.
 func rebaseLocalCount(s *lb.Snapshot) *lb.Snapshot {
 	own := *s
 	if self := s.Self(); self >= 0 && s.Hosts[self].Live != (lb.Gauge{}) {
 		own.Hosts = slices.Clone(s.Hosts)
 		h := &own.Hosts[self]
+		h.Conns = uint32(min(h.Estimate(), math.MaxUint32))
 		h.LiveAtReport = h.Live.Load()
 	}
 	return &own
