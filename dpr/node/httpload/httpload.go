@@ -20,13 +20,10 @@
 // A wrapped service belongs to one node. With package nodetest, wrap a copy of the service for each host, put it into that
 // host's configuration, and pass this to its Reconfigure.
 //
-// # Long polls and streams
+// # Long requests
 //
-// Each request counts as work until its handler returns, except an upgrade, as to a WebSocket. So route long polls and
-// event streams around the wrapper:
-//
-//	http.Handle("/events", events)
-//	http.Handle("/", httpload.Wrap(&web, mux))
+// A request counts as work until its handler returns, but for two seconds at most. A longer one probably waits for its
+// client or for an event, as a stalled upload and a long poll do. An upgrade, as to a WebSocket, does not count at all.
 package httpload
 
 import (
@@ -42,7 +39,10 @@ import (
 )
 
 // Wrap returns a handler that calls next, and replaces the service's Policy and Load. Call it once for a service, before
-// you put the service into a node.Config. If next is nil, it is [http.DefaultServeMux].
+// you put the service into a node.Config. If next is nil, it is [http.DefaultServeMux]. The Policy of a dry run,
+// [policies.Stay], is not replaced.
+//
+// If only the handler or only the service is in use, [log/slog.Default] gets a warning after some seconds.
 //
 // next gets the server's own ResponseWriter, so [http.Flusher] and [http.Hijacker] work. While no router balances the
 // service by this Policy, the handler does nothing else.
@@ -50,13 +50,19 @@ func Wrap(service *node.Service, next http.Handler) http.Handler {
 	if next == nil {
 		next = http.DefaultServeMux
 	}
-	b := &fewestRequests{next: next}
-	service.Policy = b
-	service.Load = func() int { return int(b.inFlight.Load()) }
+	b := &fewestRequests{next: next, service: service.Name}
+	switch service.Policy.(type) {
+	case policies.Stay, *policies.Stay: // a dry run
+	default:
+		service.Policy = b
+	}
+	service.Load = b.load
 	return b
 }
 
 const (
+	// maxCounted is how long a request counts as work. The datapaths count a waiting connection about as long.
+	maxCounted = 2 * time.Second
 	// busyMemory is about how long a host must have been busier before it sheds. Without that, clients would reconnect
 	// at each burst.
 	busyMemory = 2 * time.Second
@@ -70,8 +76,11 @@ const (
 // would look empty, and get the new clients.
 type fewestRequests struct {
 	next     http.Handler
-	inFlight atomic.Int64
+	service  string
+	inFlight atomic.Int64 // the requests that count
 	latest   atomic.Pointer[picker]
+
+	handlerUsage, serviceUsage usage
 
 	mu         sync.Mutex
 	meanExcess float64 // the requests beyond what the peers' load makes normal
@@ -80,14 +89,27 @@ type fewestRequests struct {
 }
 
 func (b *fewestRequests) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	b.handlerUsage.record()
+	b.serviceUsage.expect(b.service, serviceUnused)
 	if !isUpgrade(r) {
 		if r.ProtoMajor < 3 && b.shouldShed(time.Now()) {
 			w.Header().Set("Connection", "close")
 		}
 		b.inFlight.Add(1)
-		defer b.inFlight.Add(-1)
+		expiry := time.AfterFunc(maxCounted, func() { b.inFlight.Add(-1) })
+		defer func() {
+			if expiry.Stop() {
+				b.inFlight.Add(-1)
+			}
+		}()
 	}
 	b.next.ServeHTTP(w, r)
+}
+
+// load is the service's Load. A router calls it twice a second, also in a dry run.
+func (b *fewestRequests) load() int {
+	b.serviceUsage.record()
+	return int(b.inFlight.Load())
 }
 
 // isUpgrade reports whether a request asks for a lasting stream. Java's client offers h2c with each ordinary request.
@@ -140,6 +162,12 @@ func (b *fewestRequests) Build(s *lb.Snapshot) lb.Picker {
 			p.nearPeers = append(p.nearPeers, i)
 		}
 	}
+	if last := b.latest.Load(); last != nil && p.self >= 0 {
+		p.clients = last.clients + s.Hosts[p.self].Rate*p.builtAt.Sub(last.builtAt).Seconds()
+	}
+	if p.clients >= minClients {
+		b.handlerUsage.expect(b.service, handlerUnused)
+	}
 	b.latest.Store(p)
 	if s.Persistent {
 		return policies.Rendezvous{By: policies.ByClient}.Build(s) // Only a hash makes all hosts choose alike.
@@ -153,6 +181,7 @@ type picker struct {
 	hasPeer   bool  // some peer may get connections
 	nearPeers []int // those of them without a price
 	builtAt   time.Time
+	clients   float64 // about how many connections this host has served until then
 	byConns   lb.Picker
 }
 

@@ -3,6 +3,7 @@ package httpload_test
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -19,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/httpload"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // A site is two hosts in memory. Their servers hold each request for a second, and answer with their number.
@@ -33,7 +35,7 @@ func onlyHTTP2() *http.Protocols {
 	return &p
 }
 
-func newSite(t *testing.T, persistence time.Duration, isWrapped bool) site {
+func newSite(t *testing.T, persistence time.Duration, wrap func(*node.Service, http.Handler) http.Handler) site {
 	web := node.Service{Name: "web", Port: 80, Persistence: persistence}
 	s := site{nodetest.New(t, 2, node.Config{Services: []node.Service{web}}), t}
 	for i := range 2 {
@@ -41,10 +43,10 @@ func newSite(t *testing.T, persistence time.Duration, isWrapped bool) site {
 			time.Sleep(time.Second)
 			fmt.Fprint(w, i)
 		})
-		if isWrapped {
+		if wrap != nil {
 			cfg := s.Config(i)
 			cfg.Services = []node.Service{web}
-			handler = httpload.Wrap(&cfg.Services[0], handler)
+			handler = wrap(&cfg.Services[0], handler)
 			require.NoError(t, s.Node(i).Reconfigure(cfg))
 		}
 		ln, err := s.Node(i).Listen("web")
@@ -74,9 +76,8 @@ func (s site) newClientOfFirstHost() *nodetest.Client {
 
 // post sends ten requests a second to the first host, from one client, and calls event after the first second. It
 // returns how many requests the second host has served, and how often the client has dialled.
-func (s site) post(event func()) (byPeer, dials int64) {
+func (s site) post(from *nodetest.Client, event func()) (byPeer, dials int64) {
 	var served, dialled atomic.Int64
-	from := s.newClientOfFirstHost()
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 		dialled.Add(1)
 		return from.Dial(ctx, network, address)
@@ -107,20 +108,21 @@ func (s site) post(event func()) (byPeer, dials int64) {
 
 func TestLastingConnectionsMove(t *testing.T) {
 	for name, tt := range map[string]struct {
-		persistence      time.Duration
-		drain            node.Drain
-		isWrapped, moves bool
+		persistence time.Duration
+		drain       node.Drain
+		wrap        func(*node.Service, http.Handler) http.Handler
+		moves       bool
 	}{
 		"the control":                       {drain: node.StopServing},
-		"from a busy host":                  {isWrapped: true, moves: true},
-		"not a bound client":                {isWrapped: true, persistence: time.Minute},
-		"not a bound client in a drain":     {isWrapped: true, persistence: time.Minute, drain: node.StopServing},
-		"a bound client, in a forced drain": {isWrapped: true, persistence: time.Minute, drain: node.StopServing | node.MoveBoundClients, moves: true},
+		"from a busy host":                  {wrap: httpload.Wrap, moves: true},
+		"not a bound client":                {wrap: httpload.Wrap, persistence: time.Minute},
+		"not a bound client in a drain":     {wrap: httpload.Wrap, persistence: time.Minute, drain: node.StopServing},
+		"a bound client, in a forced drain": {wrap: httpload.Wrap, persistence: time.Minute, drain: node.StopServing | node.MoveBoundClients, moves: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := newSite(t, tt.persistence, tt.isWrapped)
-				byPeer, dials := s.post(func() { s.Node(0).Drain(tt.drain) })
+				s := newSite(t, tt.persistence, tt.wrap)
+				byPeer, dials := s.post(s.newClientOfFirstHost(), func() { s.Node(0).Drain(tt.drain) })
 				require.Equal(t, tt.moves, byPeer > 0, byPeer)
 				require.Equal(t, tt.moves, dials > 1, dials)
 			})
@@ -139,4 +141,72 @@ func TestWithoutARouter(t *testing.T) {
 	require.Panics(t, func() { handler.ServeHTTP(recorder, httptest.NewRequest("GET", "/", nil)) })
 	require.Empty(t, recorder.Header())
 	require.Zero(t, web.Load())
+}
+
+func TestLongRequestStopsCounting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var web node.Service
+		handler := httpload.Wrap(&web, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			time.Sleep(1900 * time.Millisecond)
+			require.Equal(t, 1, web.Load())
+			time.Sleep(200 * time.Millisecond)
+			require.Zero(t, web.Load())
+		}))
+		handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", "/", nil))
+		require.Zero(t, web.Load(), "its end is not subtracted again")
+	})
+}
+
+// captureDefaultLog returns what slog.Default gets until the test ends.
+func captureDefaultLog(t *testing.T) *strings.Builder {
+	var text strings.Builder
+	former := slog.Default()
+	slog.SetDefault(slog.New(slog.NewTextHandler(&text, nil)))
+	t.Cleanup(func() { slog.SetDefault(former) })
+	return &text
+}
+
+// All clients dial the first host. A mistake in the use of Wrap makes each host with clients warn once.
+func TestUsesOfWrap(t *testing.T) {
+	for name, tt := range map[string]struct {
+		wrap      func(*node.Service, http.Handler) http.Handler
+		redirects bool
+		warning   string
+	}{
+		"as intended": {wrap: httpload.Wrap, redirects: true},
+		"in a dry run": {wrap: func(s *node.Service, h http.Handler) http.Handler {
+			s.Policy = policies.Stay{}
+			return httpload.Wrap(s, h)
+		}},
+		"on a copy of the service": {redirects: true, warning: "no router uses its service", wrap: func(s *node.Service, h http.Handler) http.Handler {
+			return httpload.Wrap(new(*s), h)
+		}},
+		"the handler is dropped": {redirects: true, warning: "its handler has had no request", wrap: func(s *node.Service, h http.Handler) http.Handler {
+			httpload.Wrap(s, h)
+			return h
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			log := captureDefaultLog(t)
+			synctest.Test(t, func(t *testing.T) {
+				s := newSite(t, 0, tt.wrap)
+				var byPeer atomic.Int64
+				var clients sync.WaitGroup
+				for range 12 {
+					clients.Go(func() {
+						served, _ := s.post(s.NewClient(), func() {})
+						byPeer.Add(served)
+					})
+					time.Sleep(300 * time.Millisecond)
+				}
+				clients.Wait()
+				require.Equal(t, tt.redirects, byPeer.Load() > 0)
+			})
+			if tt.warning == "" {
+				require.Empty(t, log.String())
+			} else {
+				require.Equal(t, 2, strings.Count(log.String(), tt.warning), log.String())
+			}
+		})
+	}
 }
