@@ -52,6 +52,7 @@ type router struct {
 	pendingRequests []cluster.Request // what the machine has asked for, and the loop has not started yet
 	wiring          wiring
 	wait            restartWait
+	returns         udpReturns
 	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
 	tableFull       bool                 // the NAT table is full
 	noTakeover      bool                 // this host must not or cannot take over, as its reports say

@@ -40,6 +40,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		facts.Members[m.ID] = m
 	}
 	isBehind := r.lag.check(now, r.cfg.Logger)
+	r.returns.beginRound()
 
 	var (
 		exclusions     []checks.Exclusion
@@ -91,6 +92,12 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		isListening := facts.Joining || r.isListening(&s, now)
 		constraints.NoTrials = s.isDryRun() || isListening || constraints.Behind
 
+		mustStay := isListening || facts.NoRedirects
+		// Flows are spread only while the policy places them. Otherwise all of them would come to this host.
+		if !mustStay && !constraints.Behind && !constraints.Starting {
+			r.returns.observe(s.Name, snap, &outcome)
+		}
+
 		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)
 		switch {
 		case hasNotices:
@@ -99,7 +106,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			someUseReports = true
 		}
 
-		policy := r.choosePolicy(&s, constraints, isListening || facts.NoRedirects)
+		policy := r.choosePolicy(&s, constraints, mustStay)
 		err := r.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
 		if err != nil && r.loggedErrors.IsNew(withoutStack(err), now) {
 			r.cfg.Logger.Error("cannot balance a service as configured", "service", s.Name, "err", err)

@@ -46,6 +46,24 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 // MoveUnreplied asks a peer, or this host itself, to release its unanswered UDP flows, so that they are placed
 // anew. If the request fails, the flows stay until the next call.
 func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest) {
+	s.moveUnreplied(ctx, own, from, r, func(dpr.FlowKey) bool { return true })
+}
+
+// SpreadUnreplied is MoveUnreplied for several hosts at once, and only for some of their flows.
+func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts []rpc.Target, r ReleaseRequest, only BoundFlows) {
+	var asking panics.Group
+	defer asking.Wait()
+	for _, host := range hosts {
+		flows := only[host.ID]
+		if host.ID == own.ID {
+			flows = only[""]
+		}
+		isListed := func(f dpr.FlowKey) bool { return flows[f] }
+		asking.Go(ctx, func() { s.moveUnreplied(ctx, own, host, r, isListed) })
+	}
+}
+
+func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest, mayMove func(dpr.FlowKey) bool) {
 	var released []Group
 	host := s.engine.Control().PeerID(from.ID)
 	if from.ID == own.ID {
@@ -55,9 +73,29 @@ func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	}
 	for _, g := range released {
 		for _, client := range g.Clients {
-			s.engine.Control().UnbindFlow(dpr.FlowKey{Client: client, Frontend: g.Frontend}, host)
+			if flow := (dpr.FlowKey{Client: client, Frontend: g.Frontend}); mayMove(flow) {
+				s.engine.Control().UnbindFlow(flow, host)
+			}
 		}
 	}
+}
+
+// BoundFlows has sets of flows, by the ID of the host that serves them. This host's ID is empty.
+type BoundFlows map[string]map[dpr.FlowKey]bool
+
+// ListBound returns the flows of a service that this host knows now.
+func (s *Syncer) ListBound(service string) BoundFlows {
+	bound := make(BoundFlows)
+	for f := range s.engine.Control().DescribeFlows(time.Now()) {
+		if f.Service != service {
+			continue
+		}
+		if bound[f.Peer] == nil {
+			bound[f.Peer] = make(map[dpr.FlowKey]bool)
+		}
+		bound[f.Peer][f.FlowKey] = true
+	}
+	return bound
 }
 
 // ListUDP responds to a peer with the UDP flows that this host serves at some of that peer's frontends.
@@ -72,16 +110,7 @@ func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) 
 // does not respond, its flows stay until the next call.
 func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r ReleaseRequest) {
 	engine := s.engine.Control()
-	bound := make(map[string]map[dpr.FlowKey]bool)
-	for _, peer := range peers {
-		bound[peer.ID] = make(map[dpr.FlowKey]bool)
-	}
-	for f := range engine.DescribeFlows(time.Now()) {
-		if flows, isAsked := bound[f.Peer]; isAsked && f.Service == r.Service {
-			flows[f.FlowKey] = true
-		}
-	}
-
+	bound := s.ListBound(r.Service)
 	var asking panics.Group
 	defer asking.Wait()
 	for _, peer := range peers {

@@ -23,6 +23,9 @@ type Outcome struct {
 	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, is
 	// cut off, or seems to answer nobody.
 	ReleasesUnreplied []bool
+	// HasMovableFlows says that the service has UDP flows which the policy can place anew. A bound client's flow would
+	// only return to its host.
+	HasMovableFlows bool
 	// Constraints are for the engine, and Exclusions for an operator.
 	Constraints choice.Constraints
 	Exclusions  []Exclusion
@@ -56,6 +59,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	for i := range o.Verdicts {
 		o.ReleasesUnreplied = append(o.ReleasesUnreplied, o.Verdicts[i].ReleasesUnreplied)
 	}
+	o.HasMovableFlows = s.Proto == dpr.UDP && !s.bindsClients()
 	o.Exclusions = listExclusions(s.Name, snap, o.Verdicts)
 	if s.Strict && eligibility.AnyPasses(hosts) {
 		excuseFailedChecks(o.Exclusions)
@@ -171,8 +175,7 @@ func (o *Outcome) applyEjections(s *ServiceConfig, snap *lb.Snapshot, avoidances
 		h := &snap.Hosts[i]
 		a := &avoidances[i]
 		o.Constraints.Ejections = append(o.Constraints.Ejections, a.Ejections...)
-		hasMovableFlows := s.Proto == dpr.UDP && !s.bindsClients() // a bound client's flow would only return
-		if hasMovableFlows && a.ReleasesUnreplied {
+		if o.HasMovableFlows && a.ReleasesUnreplied {
 			o.ReleasesUnreplied[i] = true
 		}
 		if !a.IsTotal {

@@ -1,0 +1,99 @@
+package node
+
+import (
+	"context"
+
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A steady UDP sender, as with syslog, never begins a new flow. It leaves a host that drains, and nothing would bring it
+// back. So when an emptied host returns, each entry host places all its unanswered flows anew, once.
+
+// udpReturns notices the emptied hosts that return to a UDP service. The zero value is ready.
+type udpReturns struct {
+	// wasEmptied says, for the hosts that the last round of the pickers knew, whether they had lost their flows.
+	// isEmptied is the same for the present round.
+	wasEmptied, isEmptied map[hostService]bool
+	// due has the services whose flows are to be spread, with the hosts that have some.
+	due map[string][]string
+}
+
+// beginRound must be called before the services are observed. It forgets the hosts that the last round has left out.
+func (u *udpReturns) beginRound() {
+	u.wasEmptied = u.isEmptied
+	u.isEmptied = make(map[hostService]bool)
+	if u.due == nil {
+		u.due = make(map[string][]string)
+	}
+}
+
+// observe looks for an emptied host that may get flows again.
+func (u *udpReturns) observe(service string, snap *lb.Snapshot, outcome *checks.Outcome) {
+	if !outcome.HasMovableFlows {
+		return
+	}
+	var (
+		flows, weight int64
+		withFlows     []string
+	)
+	for i := range snap.Hosts {
+		h := &snap.Hosts[i]
+		if n := h.Estimate(); n > 0 {
+			flows += n
+			withFlows = append(withFlows, h.ID)
+		}
+		if h.Eligible() {
+			weight += int64(h.Weight)
+		}
+	}
+	for i := range snap.Hosts {
+		h := &snap.Hosts[i]
+		key := hostService{host: h.ID, service: service}
+		wasEmptied, isKnown := u.wasEmptied[key]
+		if !isKnown {
+			// A new or rebooted host has less than half of its share. One whose router has restarted still has its flows.
+			wasEmptied = 2*h.Estimate()*weight < flows*int64(h.Weight)
+		}
+		switch {
+		case outcome.Verdicts[i].Failing || outcome.ReleasesUnreplied[i]:
+			u.isEmptied[key] = true
+		case h.Eligible():
+			u.isEmptied[key] = false
+			if wasEmptied {
+				u.due[service] = withFlows
+			}
+		case isKnown:
+			u.isEmptied[key] = wasEmptied
+		}
+	}
+}
+
+// spreadUnreplied places anew the unanswered flows of the services to which a host has returned. That host is asked,
+// too, since it may still count the flows that have left it.
+func (l *loop) spreadUnreplied() {
+	own := l.view.Load().own
+	for service, ids := range l.returns.due {
+		request := flowsync.ReleaseRequest{Service: service, Frontends: datapath.Frontends(l.wiring.applied.Services)}
+		var hosts []rpc.Target
+		for _, id := range ids {
+			hosts = append(hosts, rpc.Target{ID: id, Addr: l.wiring.peers[id].Node, Lane: rpc.ClientLane})
+		}
+		timeout := syncTimeout + rpc.TravelTime(l.longestRoundTrip())
+		l.calls.Go(l.ctx, func() {
+			// A flow that has just begun is unanswered, too, but may be a session. So its server gets time to answer.
+			flows := l.flows.ListBound(service)
+			if !cadence.Sleep(l.ctx, releaseInterval) {
+				return
+			}
+			ctx, cancel := context.WithTimeout(l.ctx, timeout)
+			defer cancel()
+			l.flows.SpreadUnreplied(ctx, own, hosts, request, flows)
+		})
+	}
+	clear(l.returns.due)
+}
