@@ -236,7 +236,11 @@ func (e control) Usage() map[flowcount.Table]flowcount.Usage {
 		flowcount.UDPFlows: {Used: e.table.Count(flowtable.Class(flowstate.UDPFlow)), Limit: e.table.Cap() / 2},
 	}
 	if t := e.templates.table.Load(); t != nil {
-		usage[flowcount.BoundClients] = flowcount.Usage{Used: max(t.Len()-t.Count(classUnproven), 0), Limit: t.Cap()}
+		bound := max(t.Len()-t.Count(classUnproven), 0)
+		usage[flowcount.BoundClients] = flowcount.Usage{Used: bound, Limit: t.Cap()}
+		if e.view.Load().hasPersistentUDP() {
+			usage[flowcount.BoundClientsForUDP] = flowcount.Usage{Used: min(bound, roomForUDP(t)), Limit: roomForUDP(t)}
+		}
 	}
 	if t := e.quicIDs.Load(); t != nil {
 		usage[flowcount.QUICIDs] = flowcount.Usage{Used: t.Len(), Limit: t.Cap()}

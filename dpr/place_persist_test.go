@@ -363,6 +363,9 @@ func TestForgedDatagramsBindAtALimitedRate(t *testing.T) {
 		v.dial()
 	}
 	require.Len(t, v.listTemplates(), 256, "half of the table is left for TCP")
+	require.Equal(t, flowcount.Usage{Used: 256, Limit: 256}, v.Usage()[flowcount.BoundClientsForUDP], "the operator is warned")
+	require.NoError(t, v.SetConstraints("dns", choice.Constraints{}))
+	require.NotContains(t, v.Usage(), flowcount.BoundClientsForUDP, "TCP alone may fill the whole table")
 }
 
 // The policy here would send all new clients to h2.

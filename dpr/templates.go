@@ -178,14 +178,24 @@ func (s *templateSlot) add() bool {
 	return true
 }
 
-// admitsUDPClient reports whether a new client of a UDP service may get a template now, and counts it if so. Such clients
-// may be forged, so they must leave half of the table to those that a handshake proves.
+// roomForUDP returns up to how many templates a table takes new clients of UDP services. Such clients may be forged, so
+// they must leave half of the table to those that a handshake proves.
+func roomForUDP(templates *flowtable.Table) int { return templates.Cap() / 2 }
+
+// hasPersistentUDP reports whether roomForUDP limits one of the services.
+func (v *view) hasPersistentUDP() bool {
+	return slices.ContainsFunc(v.services, func(s *service) bool {
+		return s != nil && s.Proto == UDP && s.currentBalancer().isPersistent()
+	})
+}
+
+// admitsUDPClient reports whether a new client of a UDP service may get a template now, and counts it if so.
 func (s *templateSlot) admitsUDPClient(of *service) bool {
 	if !s.balancer.isPersistent() { // no peer hears of it
 		return true
 	}
 	table := s.engine.templates.table.Load()
-	hasRoom := table.Len() < table.Cap()/2
+	hasRoom := table.Len() < roomForUDP(table)
 	return hasRoom && of.admission.udpClients.allowAt(s.now, time.Second/maxNewUDPClients, maxNewUDPClients)
 }
 

@@ -11,6 +11,8 @@ const (
 	UDPFlows     Table = "udp-flows"
 	BoundClients Table = "bound-clients"
 	QUICIDs      Table = "quic-ids"
+	// BoundClientsForUDP is the first half of BoundClients. When that is full, UDP services bind no further clients.
+	BoundClientsForUDP Table = "bound-clients-for-udp"
 )
 
 // The tables that BPF adds.
