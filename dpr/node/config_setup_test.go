@@ -5,10 +5,13 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // endpointSet is the slow oracle: every pair of address and port, one by one.
@@ -96,5 +99,35 @@ func TestReportsAreForOthers(t *testing.T) {
 			c.Peers = append(c.Peers, to.String())
 		}
 		require.Equal(t, want, fmt.Sprint(c.reportTargets()))
+	}
+}
+
+func TestDefaultPolicies(t *testing.T) {
+	hash := policies.Rendezvous{By: policies.ByClient}
+	ordinary := Service{Name: "web", Port: 443}
+	persistent := Service{Name: "web", Port: 443, Persistence: time.Hour}
+	named := Service{Name: "web", Port: 443, Persistence: time.Hour, Policy: policies.Random{}}
+	quic := Service{Name: "h3", Port: 443, QUIC: true}
+	for name, tt := range map[string]struct {
+		services    []Service // The first one is examined.
+		policy      lb.Policy
+		persistence time.Duration
+	}{
+		"ordinary":                        {[]Service{ordinary}, policies.LeastConnections{}, 0},
+		"persistent":                      {[]Service{persistent}, hash, time.Hour},
+		"persistent, with a policy":       {[]Service{named}, policies.Random{}, time.Hour},
+		"QUIC alone":                      {[]Service{quic}, policies.LeastConnections{}, 0},
+		"QUIC beside an ordinary service": {[]Service{quic, ordinary}, policies.LeastConnections{}, 0},
+		"QUIC on another port":            {[]Service{{Name: "h3", Port: 853, QUIC: true}, persistent}, policies.LeastConnections{}, 0},
+		"persistent QUIC":                 {[]Service{{Name: "h3", Port: 443, QUIC: true, Persistence: time.Minute}}, hash, time.Minute},
+		"QUIC with a twin":                {[]Service{quic, persistent}, hash, time.Hour},
+		"QUIC whose twin has a policy":    {[]Service{quic, named}, policies.Random{}, time.Hour},
+		"QUIC with a twin and a policy":   {[]Service{{Name: "h3", Port: 443, QUIC: true, Policy: policies.Stay{}}, named}, policies.Stay{}, time.Hour},
+	} {
+		given := Config{ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), Keys: []string{"00112233445566778899aabbccddeeff"}, Services: tt.services}
+		cfg, err := given.withDefaults()
+		require.NoError(t, err, name)
+		require.Equal(t, tt.policy, cfg.Services[0].Policy, name)
+		require.Equal(t, tt.persistence, cfg.Services[0].Persistence, name)
 	}
 }

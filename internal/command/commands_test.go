@@ -67,6 +67,25 @@ func TestExitStatus(t *testing.T) {
 	}
 }
 
+// A named policy may split a new client that dials a name. The note comes although this host lacks the address.
+func TestCheckNotesPersistenceWithAPolicy(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "carom.yaml")
+	for service, isNoted := range map[string]bool{
+		"persistence: 5m, policy: rr":                     true,
+		"persistence: 5m, policy: least-connections":      true,
+		`persistence: 5m, policy: "rendezvous:by=client"`: false,
+		"persistence: 5m, policy: stay":                   false,
+		"persistence: 5m":                                 false,
+		"policy: rr":                                      false,
+	} {
+		text := "addr: 192.0.2.11\nkeys: [{secret: 00112233445566778899aabbccddeeff}]\nservices: [{name: web, port: 80, " + service + "}]\n"
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		var out strings.Builder
+		require.Equal(t, cli.ExitFailed, Run([]string{"check", "--config", path}, &out, &out), &out)
+		require.Equal(t, isNoted, strings.Contains(out.String(), "note: service web has persistence and the policy"), "%s: %s", service, &out)
+	}
+}
+
 func TestLogs(t *testing.T) {
 	var text, lines bytes.Buffer
 	log := func(o logOptions, to *bytes.Buffer) *slog.Logger {

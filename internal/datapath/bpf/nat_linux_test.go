@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -52,7 +53,7 @@ func TestNATTable(t *testing.T) {
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
 			{"forged packets", forgedPackets}, {"floods", floods}, {"conflicting socket", conflictingSocket}, {"full", fullTable},
 			{"sweep of connections", sweptConnections}, {"sweep after a restart", sweptAfterRestart}, {"queries", queries},
-			{"forgotten connections", forgottenConnections},
+			{"forgotten connections", forgottenConnections}, {"proven clients", provenClients},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
 			t.Run(family+"/"+part.name, func(t *testing.T) { part.test(t, k, k.addrsOf(i)) })
@@ -144,6 +145,39 @@ func changedCounterpart(t *testing.T, k *runner, s testAddrs) {
 	}
 	require.Equal(t, second, k.connection(t, withPort(s.client, 2), web).handshake().local.Addr())
 	require.Equal(t, second, closed.handshake().local.Addr())
+}
+
+// The programs note a client of a persistent service once for each handshake that it completes, wherever it has dialled.
+func provenClients(t *testing.T, k *runner, s testAddrs) {
+	setPersistent := func(services ...string) {
+		require.NoError(t, k.change(func(state *datapath.State) { state.Persistent = services }))
+	}
+	defer setPersistent()
+	for _, frontend := range []netip.AddrPort{s.own, s.peer[dpr.L2]} {
+		k.clearNAT(t)
+		setPersistent("game")
+		k.connection(t, withPort(s.client, 1), frontend).handshake()
+		require.Empty(t, k.TakeProvenClients(), "web is not persistent")
+		for range flowstate.SessionDatagrams {
+			k.deliver(t, dprtest.UDP(s.client, withPort(frontend, s.game.Port()), data))
+		}
+		require.Empty(t, k.TakeProvenClients(), "datagrams prove nothing")
+
+		setPersistent("web")
+		c := k.connection(t, s.client, frontend)
+		c.play("cS cA")
+		require.Empty(t, k.TakeProvenClients(), "the server has not replied")
+		c.play("sSA")
+		blind := *c
+		blind.serverSeq += 1 << 31
+		blind.play("cA")
+		require.Empty(t, k.TakeProvenClients(), "a blind ACK")
+
+		c.play("cA")
+		require.Equal(t, map[string][]netip.Addr{"web": {s.client.Addr()}}, k.TakeProvenClients())
+		c.play("sA cA")
+		require.Empty(t, k.TakeProvenClients(), "the client has been taken")
+	}
 }
 
 // play sends segments, such as "cS" for the client's SYN and "sFA" for the server's FIN. It returns the

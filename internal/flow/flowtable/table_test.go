@@ -352,6 +352,64 @@ func TestAllSeesAll(t *testing.T) {
 	}
 }
 
+func portsOf(entries []Entry) (ports []int) {
+	for i := range entries {
+		ports = append(ports, int(entries[i].Key.ClientPort))
+	}
+	return ports
+}
+
+// Between two pages, an entry that has been seen goes, and a new one comes. Each of the others is seen exactly once.
+func TestPagesHaveEachEntryOnce(t *testing.T) {
+	const newcomers = 10_000 // the first of their keys
+	for _, shards := range []int{1, 4} {
+		for _, flows := range []int{0, 1, 64, 1500} {
+			for _, limit := range []int{1, 7, 64, 2000} {
+				tab := newTable(t, Config{MaxFlows: 4096, Shards: shards})
+				var want, got []int
+				for n := range flows {
+					require.True(t, insert(tab, key(n), 0, 0))
+					want = append(want, n)
+				}
+				page, next := tab.Page(0, limit)
+				got = portsOf(page)
+				for n := newcomers; next != 0; n++ {
+					require.Len(t, page, limit)
+					with(tab, page[0].Key, (*Shard).Delete)
+					require.True(t, insert(tab, key(n), 0, 0))
+					page, next = tab.Page(next, limit)
+					got = append(got, portsOf(page)...)
+				}
+				require.LessOrEqual(t, len(page), limit)
+				got = slices.DeleteFunc(got, func(port int) bool { return port >= newcomers })
+				slices.Sort(got)
+				require.Equal(t, want, got, "%d shards, pages of %d", shards, limit)
+			}
+		}
+	}
+}
+
+func TestTouchedSince(t *testing.T) {
+	tab := newTable(t, Config{MaxFlows: 1024, Shards: 4, Timeouts: [Classes]time.Duration{embryonic: time.Millisecond}})
+	start := ^uint32(0) - 2 // the time wraps during the test
+	for n := range 6 {
+		insert(tab, key(n), embryonic, start+uint32(n))
+	}
+	insert(tab, key(8), established, start+5)
+	insert(tab, key(9), established, start+5)
+	touchedSince := func(since uint32) []int { return portsOf(tab.TouchedSince(embryonic, since)) }
+	require.ElementsMatch(t, []int{0, 1, 2, 3, 4, 5}, touchedSince(start))
+	require.ElementsMatch(t, []int{4, 5}, touchedSince(start+4))
+	require.Empty(t, touchedSince(start+6))
+
+	for _, n := range []int{1, 9} {
+		with(tab, key(n), func(s *Shard, e *Entry) { s.Move(e, embryonic, start+6) })
+	}
+	with(tab, key(5), (*Shard).Delete)
+	require.ElementsMatch(t, []int{1, 4, 9}, touchedSince(start+4))
+	require.ElementsMatch(t, []int{1, 9}, touchedSince(start+6))
+}
+
 func TestAllMayChangeTheTable(t *testing.T) {
 	const flows = 1000
 	tab := newTable(t, Config{MaxFlows: flows, Shards: 4})

@@ -238,3 +238,19 @@ func TestSettingsAreComparedAmongTheHostsOfAService(t *testing.T) {
 	require.Equal(t, "bad", found[0].Level)
 	require.Equal(t, "note", found[1].Level, "policies may differ on purpose")
 }
+
+func TestHashIsNotedWithDistantPeers(t *testing.T) {
+	s := &status.Status{ID: "a", Distances: map[string]probe.Distance{"b": {}}, Services: map[string]status.ServiceState{
+		"web":   {Persistence: time.Minute, IsHashed: true},
+		"pools": {Persistence: time.Minute},
+		"cache": {IsHashed: true},
+	}}
+	require.Empty(t, ExamineDistances(s), "on a LAN")
+
+	s.Distances["c"] = probe.Distance{IsFar: true, RoundTrip: 80 * time.Millisecond}
+	findings := ExamineDistances(s)
+	require.Len(t, findings, 2)
+	require.Contains(t, findings[0].Text, "distant: c (80ms)")
+	require.EqualValues(t, "note", findings[1].Level)
+	require.Regexp(t, "^service web is persistent.*policy: least-connections", findings[1].Text)
+}

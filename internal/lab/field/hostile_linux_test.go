@@ -197,15 +197,49 @@ func (m machine) sendFrames(to *host, packets ...[]byte) {
 	}))
 }
 
-// forgeForBoundClients forges SYNs in the name of bound clients: some that no server replies to, and ordinary ones
-// while the clients' host drains. No client may move.
+// forgeNewClients sends h1 SYNs from addresses that do not exist, in both families. A blind ACK follows half of them.
+func (s *site) forgeNewClients() {
+	const forged = 200
+	h1 := s.host(1)
+	s.gateway.shell("ip route add blackhole 2001:db8:f::/48")
+	for i := range forged {
+		source6 := netip.MustParseAddrPort(fmt.Sprintf("[2001:db8:f:%x::1]:1024", i))
+		for from, to := range map[netip.AddrPort]netip.Addr{forgeSource(i): h1.Addr4(), source6: h1.Addr6()} {
+			frontend := netip.AddrPortFrom(to, 80)
+			isn := rand.Uint32()
+			require.NoError(s.t, s.nat.Send(dprtest.TCP(from, frontend, dprtest.Options{Flags: dprtest.SYN, Seq: isn})))
+			time.Sleep(2 * time.Millisecond) // A host replies meanwhile.
+			if i%2 == 0 {
+				blind := dprtest.Options{Flags: dprtest.ACK, Seq: isn + 1, Ack: rand.Uint32()}
+				require.NoError(s.t, s.nat.Send(dprtest.TCP(from, frontend, blind)))
+			}
+		}
+	}
+}
+
+// watchDirectReplies returns a function that counts the SYN-ACKs which have reached the gateway since, but not from h1.
+func (s *site) watchDirectReplies() (count func() int) {
+	link, err := s.host(1).Netlink().LinkByName("eth0")
+	require.NoError(s.t, err)
+	s.gateway.shell(fmt.Sprintf(`nft 'table inet direct { chain in { type filter hook prerouting priority filter
+		ether saddr != %v tcp sport 80 tcp flags syn counter; }; }'`, link.Attrs().HardwareAddr))
+	return func() (packets int) {
+		_, counter, _ := strings.Cut(s.gateway.shell("nft list table inet direct"), "packets ")
+		_, err := fmt.Sscan(counter, &packets)
+		require.NoError(s.t, err)
+		return packets
+	}
+}
+
+// forgeForBoundClients binds real clients, which needs no relay, and then tries that with forged ones. It also forges
+// SYNs in the name of the bound clients: some that no server replies to, and ordinary ones while the clients' host
+// drains. No client may move, and no forged one may take room.
 func forgeForBoundClients(s *site) {
 	h1 := s.host(1)
-	kinds := []kind{{"tcp", h1.Addr4()}, {"tcp", h1.Addr6()}}
 	s.awaitChoice("web")
 	var victims []*connection
-	findServers := func() (servers []string) {
-		victims, servers = s.dialAsAll(kinds, 80)
+	findServers := func(entry *host) (servers []string) {
+		victims, servers = s.dialAsAll(kindsAt(entry)[:2], 80)
 		for _, c := range victims {
 			c.Close()
 		}
@@ -221,12 +255,21 @@ func forgeForBoundClients(s *site) {
 			time.Sleep(100 * time.Millisecond)
 		}
 	}
-	want := findServers()
+	countDirectReplies := s.watchDirectReplies()
+	want := findServers(h1)
+	if !s.control {
+		redirected := len(want) - countWords(strings.Join(want, " "))["h1"]
+		repeated := h1.readMetric("carom_connections_relayed_total") // on a busy machine
+		require.GreaterOrEqual(s.t, countDirectReplies(), redirected-repeated, "a new client's first connection is relayed")
+		require.Less(s.t, repeated, redirected/2)
+	}
+	s.awaitBindings(len(want))
+	s.forgeNewClients()
 	forge(2000, dprtest.Options{Checksum: dprtest.ChecksumWrong})
 	forge(2001, dprtest.Options{TCPOptions: append([]byte{19, 18}, make([]byte, 16)...)}) // a signature (RFC 2385) that no server expects
 	if !s.control {
 		require.Subset(s.t, want, []string{"h1", "h2", "h3"})
-		out, status := h1.carom("drain", "h2")
+		out, status := h1.carom("drain", "h2", "--force")
 		require.Zero(s.t, status, out)
 		h1.awaitLine("status", "h2", "drain")
 		time.Sleep(3 * time.Second) // until then it may be a restart, for which clients wait
@@ -237,7 +280,10 @@ func forgeForBoundClients(s *site) {
 		s.awaitChoice("web")
 		require.Empty(s.t, h1.readStatus().listExcluded(eligibility.NoHandshake))
 	}
-	require.Equal(s.t, want, findServers())
+	s.awaitBindings(len(want))
+	for n := range s.hosts {
+		require.Equal(s.t, want, findServers(s.lookUp(n)))
+	}
 }
 
 // sendStrayFragments sends datagrams in fragments, in order and reversed, to the service and to another port. Between

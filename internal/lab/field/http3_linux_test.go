@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// A client of ngtcp2 gets the same host by HTTP/3 as by TCP, whichever it uses first.
+// A client of ngtcp2 gets the same host by HTTP/3 as by TCP, whichever it uses first, and whichever host it dials.
 func TestHTTP3SharesBindings(t *testing.T) { runWithHTTP3(t, changeProtocols) }
 
 // No router sees a QUIC connection end, and its flow stays for minutes.
@@ -31,7 +31,7 @@ func TestDrainOutlastsClosedQUIC(t *testing.T) {
 		s.startRouters()
 		var servers []string
 		for client := range 10 {
-			servers = append(servers, s.askByHTTP3(client))
+			servers = append(servers, s.askByHTTP3(client, s.host(1)))
 		}
 		if s.control {
 			return
@@ -77,12 +77,12 @@ func (h *host) startHTTP3() *lab.Process {
 	return server
 }
 
-// askByHTTP3 returns who serves one of the clients of addClients at h1, or "" if nobody does.
-func (s *site) askByHTTP3(client int) string {
+// askByHTTP3 returns who serves one of the clients of addClients at a host, or "" if nobody does.
+func (s *site) askByHTTP3(client int, entry *host) string {
 	folder := s.t.TempDir()
-	s.client.shell(fmt.Sprintf("ip route replace 198.51.100.1 via 192.168.1.1 src 192.168.1.%d", 100+client))
+	s.client.shell(fmt.Sprintf("ip route replace %v via 192.168.1.1 src 192.168.1.%d", entry.Addr4(), 100+client))
 	s.client.execute(exec.Command("gtlsclient", "-q", "--exit-on-all-streams-close", "--handshake-timeout=4s",
-		"--download", folder, "198.51.100.1", "80", "https://site/name"))
+		"--download", folder, entry.Addr4().String(), "80", "https://site/name"))
 	name, _ := os.ReadFile(filepath.Join(folder, "name"))
 	return string(name)
 }
@@ -100,20 +100,21 @@ func changeProtocols(s *site) {
 	s.configureAll("services", "["+web+", {name: h3, protocol: quic, port: 80, policy: random}]")
 	s.startRouters()
 
-	askByTCP := func(client int) string {
-		server, err := s.visit(visitor{client, kind{"tcp", h1.Addr4()}}, 80)
+	askByTCP := func(client int, entry *host) string {
+		server, err := s.visit(visitor{client, kind{"tcp", entry.Addr4()}}, 80)
 		require.NoError(s.t, err)
 		return server
 	}
 	bound := make(map[int]string)
 	for client := 0; client < 10; client += 2 {
-		bound[client] = askByTCP(client)
-		bound[client+1] = s.askByHTTP3(client + 1)
+		bound[client] = askByTCP(client, h1)
+		bound[client+1] = s.askByHTTP3(client+1, h1)
 	}
+	s.awaitBindings(len(bound))
 	requireBound := func(when string) {
 		for client, server := range bound {
-			require.Equal(s.t, server, s.askByHTTP3(client), when)
-			require.Equal(s.t, server, askByTCP(client), when)
+			require.Equal(s.t, server, s.askByHTTP3(client, s.lookUp(client)), when)
+			require.Equal(s.t, server, askByTCP(client, s.lookUp(client+1)), when)
 		}
 	}
 	requireBound("at first")
@@ -133,6 +134,6 @@ func changeProtocols(s *site) {
 	require.NoError(s.t, quicServers[bound[client]].Signal(unix.SIGKILL))
 	<-quicServers[bound[client]].Ended()
 	time.Sleep(settleTime)
-	require.Empty(s.t, s.askByHTTP3(client), "no other host has the session")
-	require.Equal(s.t, bound[client], askByTCP(client), "a datagram moves no TCP client")
+	require.Empty(s.t, s.askByHTTP3(client, h1), "no other host has the session")
+	require.Equal(s.t, bound[client], askByTCP(client, h1), "a datagram moves no TCP client")
 }

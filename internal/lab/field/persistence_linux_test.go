@@ -3,9 +3,11 @@ package field
 import (
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/stretchr/testify/require"
@@ -106,17 +108,55 @@ func (s *site) awaitChoice(service string) {
 	}
 }
 
-func dialTwice(s *site) {
-	h1 := s.host(1)
-	kinds := []kind{{"tcp", h1.Addr4()}, {"tcp", h1.Addr6()}, {"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
-	s.awaitChoice("web")
-	s.awaitChoice("game")
-	firsts, want := s.dialAsAll(kinds, 80)
-	seconds, got := s.dialAsAll(kinds, 443)
-	require.Equal(s.t, want, got)
+// lookUp returns the host whose address round-robin DNS gives a client at its n-th lookup, counting from 0. In the
+// control that is always h1, since only a fixed address keeps a client there.
+func (s *site) lookUp(n int) *host {
+	if s.control {
+		return s.host(1)
+	}
+	return s.hosts[n%len(s.hosts)]
+}
+
+// countBindings returns how many bound clients the host's router knows, whichever hosts they are bound to.
+func (h *host) countBindings() int {
+	h.t.Helper()
+	maxFlows, err := strconv.Atoi(h.config["max_flows"])
+	require.NoError(h.t, err)
+	share := h.readFraction(fmt.Sprintf("carom_table_usage_ratio{table=%q}", flowcount.BoundClients))
+	return int(math.Round(share * 2 * float64(maxFlows)))
+}
+
+// awaitBindings waits until each router knows exactly so many bound clients.
+func (s *site) awaitBindings(want int) {
+	s.t.Helper()
 	if s.control {
 		return
 	}
+	for _, h := range s.hosts {
+		await(s.t, fmt.Sprint(h.Name(), " knows ", want, " bound clients"), func() (string, bool) {
+			got := h.countBindings()
+			return fmt.Sprint("it knows ", got), got == want
+		})
+	}
+}
+
+// kindsAt returns TCP and then UDP, each with both addresses of a host.
+func kindsAt(h *host) []kind {
+	return []kind{{"tcp", h.Addr4()}, {"tcp", h.Addr6()}, {"udp", h.Addr4()}, {"udp", h.Addr6()}}
+}
+
+// dialTwice lets each client dial h1, and then another port of h2.
+func dialTwice(s *site) {
+	h1, h2, h3 := s.host(1), s.host(2), s.host(3)
+	s.awaitChoice("web")
+	s.awaitChoice("game")
+	firsts, want := s.dialAsAll(kindsAt(h1), 80)
+	seconds, got := s.dialAsAll(kindsAt(h2), 443)
+	if s.control {
+		require.Equal(s.t, []string{"h1", "h2"}, slices.Compact(slices.Concat(want, got)))
+		return
+	}
+	require.Equal(s.t, want, got)
 	for servers := range slices.Chunk(want, clients) {
 		require.Subset(s.t, servers, []string{"h1", "h2", "h3"})
 	}
@@ -129,25 +169,69 @@ func dialTwice(s *site) {
 	for _, c := range slices.Concat(firsts, seconds) {
 		c.Close()
 	}
-	awaitSame := func(what string, kinds []kind, mayMove string) {
-		await(s.t, "the clients are back at their hosts "+what, func() (string, bool) {
-			all, got := s.dialAsAll(kinds, 80)
-			for _, c := range all {
-				c.Close()
-			}
-			return fmt.Sprint(want, "\n", got), slices.EqualFunc(want[:len(got)], got, func(a, b string) bool { return a == b || a == mayMove })
-		})
-	}
+	s.awaitBindings(len(want))
+	byTCP := countWords(strings.Join(want[:2*clients], " "))
+	byUDP := countWords(strings.Join(want[2*clients:], " "))
+	s.showBoundClients(h2, byTCP["h2"])
+	s.drainBoundClients(h2, byTCP["h2"]+byUDP["h2"])
 
+	// awaitSame dials each host with the first few of kindsAt.
+	awaitSame := func(what string, kinds int, mayMove string) {
+		isKept := func(before, now string) bool { return before == now || before == mayMove }
+		for _, h := range s.hosts {
+			await(s.t, "the clients that dial "+h.Name()+" are back at their hosts "+what, func() (string, bool) {
+				all, got := s.dialAsAll(kindsAt(h)[:kinds], 80)
+				for _, c := range all {
+					c.Close()
+				}
+				return fmt.Sprint(want, "\n", got), slices.EqualFunc(want[:len(got)], got, isKept)
+			})
+		}
+	}
 	s.stopRouters(unix.SIGTERM)
+	h3.config["weight"] = "1000" // The hash now prefers h3, so only the bindings can keep the clients.
 	s.startRouters()
-	awaitSame("after all routers have restarted", kinds, "")
+	awaitSame("after all routers have restarted", 4, "")
 	// SYNs would fill the table of flows first, while UDP leaves half of that free.
 	require.NoError(s.t, s.flood(6000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), h1) }))
-	s.awaitLog(fmt.Sprintf("the table %s has", flowcount.BoundClients))
-	awaitSame("after more forged clients than there is room for", kinds[:2], "")
+	s.awaitLog(fmt.Sprintf("the table %s has", flowcount.BoundClientsForUDP))
+	awaitSame("after more forged clients than there is room for", 2, "")
 	s.failHost(h1)
-	awaitSame("after a takeover", kinds[:1], "h1")
+	awaitSame("after a takeover", 1, "h1")
+}
+
+// showBoundClients requires that operators see how many clients of web are bound to a host, and that visitors of the
+// page do not see who those are.
+func (s *site) showBoundClients(h *host, want int) {
+	h1 := s.host(1)
+	require.Equal(s.t, want, h.readMetric(`carom_bound_clients{service="web"}`))
+	table, _ := h1.carom("status")
+	require.Regexp(s.t, `BOUND CLIENTS +MAY STOP`, table)
+	require.Regexp(s.t, fmt.Sprintf(`(?m)^%s .* game .*\n +web .* %d *$`, h.Name(), want), table)
+
+	const names = "some_bound_clients"
+	view, _ := h1.carom("status", "--json")
+	require.Contains(s.t, view, names)
+	for _, path := range []string{"/api/cluster", "/api/hosts/h1", "/api/hosts/" + h.Name()} {
+		view = h1.fetchPage(path)
+		require.Contains(s.t, view, `"bound_clients"`, path)
+		require.NotContains(s.t, view, names, path)
+	}
+}
+
+// drainBoundClients drains a host to which some idle clients are bound, and ends the drain before they return.
+func (s *site) drainBoundClients(h *host, bound int) {
+	out, status := h.carom("drain", "--wait", "--timeout=3s")
+	require.NotZero(s.t, status, out)
+	require.Contains(s.t, out, fmt.Sprintf(`"carom drain %s --force" moves them all`, h.Name()))
+	require.Contains(s.t, out, fmt.Sprintf("%d clients are bound to it", bound))
+	require.Regexp(s.t, `still has bound clients, such as (192\.168\.1\.1\d\d|2001:db8:3:1\d\d::), `, out)
+
+	out, status = h.carom("drain", "--force", "--wait", "--timeout="+waitLimit.String())
+	require.Zero(s.t, status, out)
+	require.Contains(s.t, out, h.Name()+" is drained")
+	out, status = h.carom("undrain")
+	require.Zero(s.t, status, out)
 }
 
 // fallBack lets one host after the other fail its check.

@@ -8,9 +8,11 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
+	"github.com/miekg/dns"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -45,7 +47,28 @@ func countWords(text string) map[string]int {
 	return counts
 }
 
-// Each request of a Socket.IO session must reach the same server. Run it as root:
+// startNameServer answers all queries at the clients' router with the hosts' IPv4 addresses, in rotating order. It is
+// not the routers' own name server, since the control needs one, too.
+func (s *site) startNameServer() {
+	socket, err := s.nat.ListenPacket("udp", "192.168.1.1:53")
+	require.NoError(s.t, err)
+	s.t.Cleanup(func() { socket.Close() })
+	var queries atomic.Int32
+	answer := func(w dns.ResponseWriter, query *dns.Msg) {
+		reply := new(dns.Msg).SetReply(query)
+		head := dns.RR_Header{Name: query.Question[0].Name, Rrtype: dns.TypeA, Class: dns.ClassINET}
+		first := int(queries.Add(1))
+		for i := range s.hosts {
+			h := s.hosts[(first+i)%len(s.hosts)]
+			reply.Answer = append(reply.Answer, &dns.A{Hdr: head, A: h.Addr4().AsSlice()})
+		}
+		_ = w.WriteMsg(reply) // The client asks again.
+	}
+	go dns.ActivateAndServe(nil, socket, dns.HandlerFunc(answer)) // until the socket is closed
+}
+
+// Each request of a Socket.IO session must reach the same server, although each looks the name up again.
+// Run it as root:
 //
 //	npm install --prefix /tmp/socketio socket.io@4 socket.io-client@4
 //	CAROM_LONG=1 CAROM_SOCKET_IO=/tmp/socketio/node_modules go test -v -run SocketIO ./internal/lab/field
@@ -53,9 +76,10 @@ func TestSocketIO(t *testing.T) {
 	lab.Require(t)
 	modules := skip.Unset(t, "CAROM_SOCKET_IO", "give a folder node_modules with socket.io and socket.io-client")
 	node := "env NODE_PATH=" + modules + " " + skip.Without(t, "node") + " testdata/socketio.js "
-	openSessions := func(s *site, how string) map[string]int {
+	const name = "www.example.org"
+	openSessions := func(s *site, name, how string) map[string]int {
 		s.awaitChoice("web")
-		servers := countWords(s.client.shell(node + fmt.Sprintf("dial http://198.51.100.1 $(seq -f 192.168.1.%%g 100 %d)", 99+clients)))
+		servers := countWords(s.client.shell(node + fmt.Sprintf("dial http://%s $(seq -f 192.168.1.%%g 100 %d)", name, 99+clients)))
 		s.t.Logf("%s: %d of %d sessions have worked: %v", how, clients-servers["failed"], clients, servers)
 		return servers
 	}
@@ -63,6 +87,7 @@ func TestSocketIO(t *testing.T) {
 		name: "sessions", noNAT: true,
 		arrange: func(s *site) {
 			s.addClients()
+			s.startNameServer()
 			s.configureAll("services", "[{name: web, port: 80, persistence: 5m}]")
 			for _, h := range s.hosts {
 				h.listen = ""
@@ -72,14 +97,15 @@ func TestSocketIO(t *testing.T) {
 		},
 		play: func(s *site) {
 			if s.control {
-				require.Equal(s.t, map[string]int{"h1": clients}, openSessions(s, "without routers"))
+				require.Equal(s.t, map[string]int{"h1": clients}, openSessions(s, "198.51.100.1", "without routers, by address"))
+				require.Greater(s.t, openSessions(s, name, "without routers")["failed"], clients/2)
 				return
 			}
-			servers := openSessions(s, "with persistence")
+			servers := openSessions(s, name, "with persistence")
 			require.Equal(s.t, clients, servers["h1"]+servers["h2"]+servers["h3"])
 			require.GreaterOrEqual(s.t, min(servers["h1"], servers["h2"], servers["h3"]), clients/10)
 			s.replaceServices(", persistence: 5m", "")
-			require.NotZero(s.t, openSessions(s, "without persistence")["failed"])
+			require.NotZero(s.t, openSessions(s, name, "without persistence")["failed"])
 		},
 	}.run(t)
 }

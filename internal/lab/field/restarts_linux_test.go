@@ -143,6 +143,24 @@ func (s *site) revisits(visitors []visitor) (all []question) {
 	return all
 }
 
+// revisitsByName is revisits for visitors who look the name up for each flow. They dial h1 first.
+func (s *site) revisitsByName(visitors []visitor) (all []question) {
+	for _, v := range visitors {
+		lookups := 0
+		all = append(all, func() (string, error) {
+			entry := s.lookUp(lookups)
+			lookups++
+			if v.to.Is4() {
+				v.to = entry.Addr4()
+			} else {
+				v.to = entry.Addr6()
+			}
+			return s.visit(v, 80)
+		})
+	}
+	return all
+}
+
 // sessions returns a question for each visitor that keeps one UDP flow.
 func (s *site) sessions(visitors []visitor, port uint16) (all []question) {
 	for _, v := range visitors {
@@ -238,8 +256,14 @@ func (h *host) reload() {
 
 func restartWithBoundClients(s *site) {
 	h1 := s.host(1)
+	questions := s.revisitsByName(visitorsOf(h1, "tcp", "udp"))
+	for _, ask := range questions {
+		_, err := ask()
+		require.NoError(s.t, err)
+	}
+	s.awaitBindings(len(questions)) // The policy is rr, so the other hosts cannot guess them.
 	for _, signal := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
-		served := s.keepHosts(s.revisits(visitorsOf(h1, "tcp", "udp")), func() { s.restartRouter(h1, signal) })
+		served := s.keepHosts(questions, func() { s.restartRouter(h1, signal) })
 		require.Equal(s.t, s.control, len(served) == 1, served)
 	}
 }
@@ -247,7 +271,7 @@ func restartWithBoundClients(s *site) {
 // bindWhileStopping lets clients come for the first time after h1's router has been told to stop.
 func bindWhileStopping(s *site) {
 	h1 := s.host(1)
-	questions := s.revisits(visitorsOf(h1, "tcp"))
+	questions := s.revisitsByName(visitorsOf(h1, "tcp"))
 	askAll := func(servers []string) error {
 		return inParallel(len(questions), func(i int) (err error) {
 			servers[i], err = questions[i]()
@@ -259,6 +283,7 @@ func bindWhileStopping(s *site) {
 	time.AfterFunc(settleTime+50*time.Millisecond, func() { asked <- askAll(first) })
 	s.restartRouter(h1, unix.SIGTERM)
 	require.NoError(s.t, <-asked)
+	s.awaitBindings(len(questions))
 
 	second := make([]string, len(questions))
 	require.NoError(s.t, askAll(second))

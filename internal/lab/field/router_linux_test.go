@@ -203,23 +203,32 @@ func (h *host) countConnections(service string) int {
 }
 
 // scrape returns the router's metrics.
-func (h *host) scrape() string {
+func (h *host) scrape() string { return h.fetchPage("/metrics") }
+
+// fetchPage returns what the router's web server gives a caller without the secret.
+func (h *host) fetchPage(path string) string {
 	h.t.Helper()
 	client := http.Client{Transport: &http.Transport{DialContext: h.DialContext, DisableKeepAlives: true}, Timeout: waitLimit}
-	response, err := client.Get("http://127.0.0.1:6090/metrics")
+	response, err := client.Get("http://127.0.0.1:6090" + path)
 	require.NoError(h.t, err)
 	defer response.Body.Close()
-	metrics, err := io.ReadAll(response.Body)
+	body, err := io.ReadAll(response.Body)
 	require.NoError(h.t, err)
-	return string(metrics)
+	return string(body)
 }
 
 func (h *host) readMetric(name string) int {
 	h.t.Helper()
+	return int(h.readFraction(name))
+}
+
+// readFraction is readMetric for a value that need not be a whole number.
+func (h *host) readFraction(name string) float64 {
+	h.t.Helper()
 	metrics := h.scrape()
-	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d+)$`).FindStringSubmatch(metrics)
+	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d\S*)$`).FindStringSubmatch(metrics)
 	require.NotNil(h.t, match, metrics)
-	n, err := strconv.Atoi(match[1])
+	value, err := strconv.ParseFloat(match[1], 64)
 	require.NoError(h.t, err)
-	return n
+	return value
 }

@@ -76,6 +76,7 @@ func (c *clientGroup) connect() (hosts string, closeAll func()) {
 			if err != nil {
 				return
 			}
+			must(conn.SetReadDeadline(time.Now().Add(2 * dialFor)))
 			who := make([]byte, 2)
 			if _, err := io.ReadFull(conn, who); err == nil {
 				names[i] = 'a' + who[0]
@@ -174,6 +175,31 @@ func TestDryRunRedirectsNoBoundClient(t *testing.T) {
 			time.Sleep(shareTime)
 		}
 		c.expect(first, c.visit(), "after the dry run")
+	})
+}
+
+// Only a and c have a second address. The hash goes on preferring b for the clients that had to leave it.
+func TestAddressWithoutCounterpartMovesAClientOnce(t *testing.T) {
+	logtest.Expect(t, "some of a peer's addresses")
+	withClients(t, func(m *machine, s *node.Service) {
+		s.Persistence = time.Hour
+		s.Policy = nil
+		if m.name() != "b" {
+			s.Addrs = append(s.Addrs, m.addr)
+		}
+	}, func(c *clientGroup) {
+		first := c.arrive()
+		secondAddrs := []*machine{{frontend: c.machines[0].addr}, {frontend: c.machines[2].addr}}
+		c.dialled = secondAddrs
+		moved := c.visit()
+		c.expect(strings.ReplaceAll(first, "b", "[ac]"), moved, "at a second address")
+		for range len(c.machines) {
+			time.Sleep(shareTime)
+			c.dialled = c.machines
+			c.expect(moved, c.visit(), "back at a first address")
+			c.dialled = secondAddrs
+			c.expect(moved, c.visit(), "at a second address again")
+		}
 	})
 }
 

@@ -180,3 +180,28 @@ func TestClosingASocketMovesItsFlows(t *testing.T) {
 		})
 	}
 }
+
+// A QUIC service remembers a client's host even without persistence. But only persistence keeps it there in a drain.
+func TestDrainMovesQUICClientsWithoutPersistence(t *testing.T) {
+	for persistence, want := range map[time.Duration]string{0: "host0", time.Minute: "host1"} {
+		synctest.Test(t, func(t *testing.T) {
+			p := newUDPPair(t, node.Service{QUIC: true, Persistence: persistence})
+			client := p.NewClient()
+			askFromNewPort := func() string {
+				var err error
+				p.flow, err = client.Dial(t.Context(), "udp", "host0:443")
+				require.NoError(t, err)
+				return p.ask()
+			}
+			p.Node(0).Drain(node.StopServing)
+			require.Equal(t, "host1", askFromNewPort())
+			p.Node(0).Drain(0)
+			p.WaitReady()
+			require.Equal(t, "host1", askFromNewPort(), "although host0 has fewer flows")
+
+			p.Node(1).Drain(node.StopServing)
+			time.Sleep(time.Second)
+			require.Equal(t, want, askFromNewPort(), "with a persistence of %v", persistence)
+		})
+	}
+}

@@ -1,8 +1,10 @@
 package realnet
 
 import (
+	"context"
 	"net"
 	"net/netip"
+	"os"
 	"syscall"
 	"testing"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -109,4 +112,37 @@ func TestGuardHoldsDatagrams(t *testing.T) {
 	opened := time.Now()
 	awaitName(t, held, "a")
 	require.Less(t, time.Since(opened), 9*time.Second, "the guard has outlasted the router's joining")
+}
+
+// The guard holds a SYN only if its client may be bound to a peer, and only until the router has joined.
+func TestGuardHoldsPersistentServices(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		const persistent, dryRun, ordinary = port, port + 1, port + 2
+		w := newWorld(t, v6, "a")
+		a := w.hosts["a"]
+		cfg := a.role("").config()
+		cfg.Services = []node.Service{
+			{Name: "persistent", Port: persistent, Persistence: time.Minute},
+			{Name: "dry-run", Port: dryRun, Persistence: time.Minute, Policy: policies.Stay{}},
+			{Name: "ordinary", Port: ordinary},
+		}
+		for _, s := range cfg.Services {
+			a.serve(t, s.Port)
+		}
+		require.NoError(t, a.Do(func() error { return node.SuppressResets(cfg, time.Hour) }))
+		guarded := time.Now()
+
+		servedBy(t, w.client, a.at(dryRun), "a")
+		servedBy(t, w.client, a.at(ordinary), "a")
+		servedBy(t, a.Host, a.at(persistent), "a") // like a health check
+		brief, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		defer cancel()
+		_, err := w.client.DialContext(brief, "tcp", a.at(persistent).String())
+		require.True(t, os.IsTimeout(err), "the SYN was not held: %v", err)
+
+		a.open(t, cfg)
+		servedBy(t, w.client, a.at(persistent), "a")
+		require.Less(t, time.Since(guarded), choice.MaxHold, "the guard has outlasted the router's joining")
+	})
 }

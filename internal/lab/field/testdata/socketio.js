@@ -3,7 +3,8 @@
 //	node socketio.js serve NAME
 //	node socketio.js dial URL ADDRESS...
 //
-// Clients print a line for each session: the name of its server, or "failed".
+// Clients ask the name server at 192.168.1.1 for each connection, and dial the first address of its answer.
+// They print a line for each session: the name of its server, or "failed".
 const http = require('http')
 const [role, subject, ...addresses] = process.argv.slice(2)
 
@@ -12,8 +13,19 @@ function serve() {
   new Server(80).on('connection', socket => socket.on('who', answer => answer(subject)))
 }
 
+const resolver = new (require('dns').Resolver)()
+resolver.setServers(['192.168.1.1'])
+
+function lookup(name, options, done) {
+  resolver.resolve4(name, (err, found) => {
+    if (err) done(err)
+    else if (options.all) done(null, [{address: found[0], family: 4}])
+    else done(null, found[0], 4)
+  })
+}
+
 function openSession(localAddress) {
-  const socket = require('socket.io-client')(subject, {agent: new http.Agent({localAddress}), forceNew: true, reconnection: false})
+  const socket = require('socket.io-client')(subject, {agent: new http.Agent({localAddress, lookup}), forceNew: true, reconnection: false})
   return new Promise(resolve => {
     for (const event of ['connect_error', 'disconnect']) socket.on(event, () => resolve('failed'))
     const upgraded = new Promise((done, fail) => socket.io.engine.on('upgrade', done).on('upgradeError', fail))
