@@ -19,6 +19,8 @@ func runFaults(context.Context, *options) (*report, error) { return nil, errLinu
 
 func runIdle(context.Context, *options) (*report, error) { return nil, errLinux }
 
+func runBindings(context.Context, *options) (*report, error) { return nil, errLinux }
+
 func runInstructions(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runMemory(context.Context, *options) (*report, error) { return nil, errLinux }

@@ -9,6 +9,11 @@
 //	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
 //	go run ./internal/lab/bench -web      web clusters under load, compared with other ways to balance it
 //
+// Two more measure persistence:
+//
+//	go run ./internal/lab/bench -bindings 100000  what so many bound clients cost each router
+//	go run ./internal/lab/bench -visitors 300     simulated response times with so many visitors, by policy
+//
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
@@ -40,6 +45,7 @@ type options struct {
 	rounds, pairs         int
 	seconds, cores        float64
 	idle                  []int
+	bindings, visitors    int
 	only, baseline        string
 	forwarders            []string
 	connections, parallel int
@@ -77,6 +83,8 @@ func parseOptions() *options {
 		}
 		return nil
 	})
+	flag.IntVar(&o.bindings, "bindings", 0, "measure what this many bound clients cost each router, while 200 new ones come in a second")
+	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
 	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
@@ -91,7 +99,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
-	flag.Func("datapath", "for the faults and -idle, bpf (the default) or userspace", func(name string) error {
+	flag.Func("datapath", "for the faults, -idle and -bindings, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")
 		}
@@ -135,6 +143,10 @@ func run(ctx context.Context, o *options) error {
 	case o.lab:
 	case len(o.idle) > 0:
 		measure = runIdle
+	case o.bindings > 0:
+		measure = runBindings
+	case o.visitors > 0:
+		measure = runVisitors
 	case o.instructions:
 		measure = runInstructions
 	case o.memory:

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -39,6 +40,7 @@ type routerRole struct {
 	Policy      string // as in policies.Parse
 	RedirectAll bool   `json:"Away"` // to the first peer
 
+	Persistence time.Duration // of the TCP service
 	AwaitPeers  bool          // it is not ready before it can redirect to all peers
 	Pin         string        // the host's folder in a BPF file system
 	ClockOffset time.Duration // how far the host's clock is ahead
@@ -46,6 +48,9 @@ type routerRole struct {
 	HasChecked  bool          // it also has the service at checkedPort
 	LoadFile    string        // a shared count, which it reports as Service.Load
 	GuardOnly   bool          // only install the guard for a booting host
+
+	PersistenceFile string
+	AwaitBindings   int // it is not ready before it knows so many bound clients
 
 	LogsWarnings bool // its output has warnings, such as those of takeovers, and not only errors
 }
@@ -73,6 +78,7 @@ func (r *routerRole) config() (node.Config, error) {
 		Keys:   []string{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})),
 	}
+	cfg.Services[0].Persistence = r.Persistence
 	if r.LoadFile != "" {
 		load, err := openSharedCount(r.LoadFile)
 		if err != nil {
@@ -89,6 +95,7 @@ func (r *routerRole) config() (node.Config, error) {
 	for _, p := range r.Peers {
 		cfg.Peers = append(cfg.Peers, p.String())
 	}
+	cfg.PersistenceFile = r.PersistenceFile
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.ClockOffset != 0 {
 		cfg.Peers = nil
@@ -123,8 +130,15 @@ func (r *routerRole) Run(ctx context.Context) error {
 	}
 	reportSummariesOnSignal(ctx, n)
 	interval := time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond
-	go launch.ReadyWhen(ctx, interval, func() bool { return !r.AwaitPeers || r.reachesAllPeers(n) })
+	go launch.ReadyWhen(ctx, interval, func() bool { return r.isReady(n) })
 	return errors.Join(n.Wait(ctx), n.Close())
+}
+
+func (r *routerRole) isReady(n *node.Node) bool {
+	if r.AwaitPeers && !r.reachesAllPeers(n) {
+		return false
+	}
+	return r.AwaitBindings == 0 || n.Control().Status().Tables[flowcount.BoundClients].Used >= r.AwaitBindings
 }
 
 // reachesAllPeers reports whether the router can redirect to all others. In user space it must use the
