@@ -44,17 +44,25 @@ func encode(templates iter.Seq2[string, choice.Template]) batch {
 	return b
 }
 
-// encodeForCalls puts templates into as many batches as they need.
-func encodeForCalls(templates iter.Seq2[string, choice.Template]) (batches []batch) {
-	count := 0
-	for service, t := range templates {
-		if count%maxBatch == 0 {
-			batches = append(batches, make(batch))
+// encodeInBatches puts templates into as many batches as they need, with at most limit in each.
+func encodeInBatches(templates iter.Seq2[string, choice.Template], limit int) iter.Seq[batch] {
+	return func(yield func(batch) bool) {
+		b := make(batch)
+		count := 0
+		for service, t := range templates {
+			b.add(service, &t)
+			count++
+			if count%limit == 0 {
+				if !yield(b) {
+					return
+				}
+				b = make(batch)
+			}
 		}
-		batches[len(batches)-1].add(service, &t)
-		count++
+		if len(b) > 0 {
+			yield(b)
+		}
 	}
-	return batches
 }
 
 // decode iterates over the templates of one service, up to the first invalid record. age is added to their idle times.

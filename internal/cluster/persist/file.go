@@ -3,6 +3,7 @@ package persist
 import (
 	"encoding/json"
 	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"time"
@@ -10,7 +11,10 @@ import (
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
-// savedTemplates are the content of the file.
+// The file is a sequence of small JSON values. A single one for 100,000 templates would take more memory than their table.
+const templatesPerValue = 1024
+
+// savedTemplates are one value of the file.
 type savedTemplates struct {
 	Written   time.Time `json:"written"`
 	Templates batch     `json:"bindings"`
@@ -26,41 +30,61 @@ func (k *Keeper) restore() {
 	if k.cfg.File == "" {
 		return
 	}
-	var saved savedTemplates
-	text, err := os.ReadFile(k.cfg.File)
-	if err == nil {
-		err = json.Unmarshal(text, &saved)
-	}
-	switch {
-	case err == nil:
-		k.merge(saved.Templates, saved.Written)
-	case !errors.Is(err, fs.ErrNotExist):
+	if err := k.readFile(); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		k.cfg.Log.Warn("cannot read to which hosts the last router has bound clients, so this one depends on its peers for that",
 			"file", k.cfg.File, "err", err)
+	}
+}
+
+func (k *Keeper) readFile() error {
+	f, err := os.Open(k.cfg.File)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	for values := json.NewDecoder(f); ; {
+		var saved savedTemplates
+		switch err := values.Decode(&saved); {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return err
+		}
+		k.merge(saved.Templates, saved.Written)
 	}
 }
 
 // Save replaces the file, unless it has yet to be read. If there are no templates, it removes the file. Run calls it
 // regularly. Call it once more after Run, when the engine has got its last packet, since it binds clients until then.
 func (k *Keeper) Save() {
-	file := k.cfg.File
-	if file == "" || !k.hasReadFile.Load() {
+	if k.cfg.File == "" || !k.hasReadFile.Load() {
 		return
 	}
 	now := time.Now()
-	var err error
-	if templates := encode(k.engine.Templates(now)); len(templates) == 0 {
-		err = os.Remove(file)
-		if errors.Is(err, fs.ErrNotExist) {
-			err = nil
-		}
-	} else {
-		text, _ := json.Marshal(savedTemplates{Written: now, Templates: templates}) // plain data cannot fail
-		if err = os.WriteFile(file+".new", text, 0o600); err == nil {
-			err = os.Rename(file+".new", file)
-		}
-	}
-	if err != nil && k.loggedErrors.IsNew(err.Error(), now) {
+	if err := k.replaceFile(now); err != nil && k.loggedErrors.IsNew(err.Error(), now) {
 		k.cfg.Log.Warn("cannot save to which hosts clients are bound, so the next router depends on its peers for that", "err", err)
 	}
+}
+
+func (k *Keeper) replaceFile(now time.Time) error {
+	if !k.engine.HasTemplates() {
+		if err := os.Remove(k.cfg.File); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		return nil
+	}
+	f, err := os.OpenFile(k.cfg.File+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	if err != nil {
+		return err
+	}
+	values := json.NewEncoder(f)
+	for b := range encodeInBatches(k.engine.Templates(now), templatesPerValue) {
+		if err = values.Encode(savedTemplates{Written: now, Templates: b}); err != nil {
+			break
+		}
+	}
+	if err := errors.Join(err, f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), k.cfg.File)
 }

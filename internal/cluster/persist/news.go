@@ -3,6 +3,7 @@ package persist
 import (
 	"context"
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/rpc"
@@ -33,7 +34,8 @@ func (k *Keeper) sendNews(ctx context.Context, calls *panics.Group) {
 		}
 		news, isKnown := newsSince[since]
 		if !isKnown {
-			news = encodeForCalls(k.onlyShared(k.engine.TemplateNews(since, time.Now())))
+			changed := k.onlyShared(k.engine.TemplateNews(since, time.Now()))
+			news = slices.Collect(encodeInBatches(changed, maxBatch))
 			newsSince[since] = news
 		}
 		if len(news) == 0 {

@@ -230,13 +230,14 @@ func TestIdleClientsSurviveInAFile(t *testing.T) {
 			h.stop()
 			return restored, h.log.String()
 		}
-		_, log := run(3)
+		const clients = 2*templatesPerValue + 3
+		_, log := run(clients)
 		require.Contains(t, log, "cannot read to which hosts")
 
 		time.Sleep(persistence * 3 / 4)
 		restored, log := run(0)
 		require.Empty(t, log)
-		require.Equal(t, 3, restored)
+		require.Equal(t, clients, restored)
 
 		time.Sleep(persistence * 3 / 4)
 		restored, _ = run(0)
