@@ -41,7 +41,7 @@ type Config struct {
 type Input struct {
 	// Now never goes back.
 	Now time.Time
-	// Members are the hosts whose reports have been verified, as of Now.
+	// Members are the hosts whose reports have been verified, as of Now. Of this host's entry, only Services matters.
 	Members []reports.Member
 	// Events are what has happened since the last step, in order.
 	Events []Event

@@ -59,7 +59,7 @@ func (w *world) startRouter(h *host) {
 			SameLink: func(_, _ *reports.Member) bool { return true },
 		}),
 		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
-		report: &reports.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends, NoTakeover: h.noTakeover},
+		report: &reports.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends, NoTakeover: h.noTakeover, Services: h.services},
 	}
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
@@ -160,7 +160,7 @@ func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
 		Now: w.timeAt(w.now), Events: r.events, Frontends: h.frontends, Joining: w.now < r.started+joinTime,
-		NoTakeover: h.noTakeover, Awaited: h.awaited, Far: h.far, Lossy: h.lossyPeers, Members: make([]reports.Member, 0, len(w.hosts)-1),
+		NoTakeover: h.noTakeover, Awaited: h.awaited, Far: h.far, Lossy: h.lossyPeers, Members: make([]reports.Member, 0, len(w.hosts)),
 	}
 	for i := range w.hosts {
 		if e := &r.table[i]; e.report != nil && w.duration(w.now-e.received) < time.Hour {
@@ -171,9 +171,11 @@ func (w *world) step(h *host) {
 			m.HeardBadly = e.reception.IsLossy()
 			m.Handovers = e.report.Handovers
 			m.NoTakeover = e.report.NoTakeover
+			m.Services = e.report.Services
 			m.Age, m.OnTimeFor = w.duration(w.now-e.received), w.duration(w.now-e.steady)
 		}
 	}
+	in.Members = append(in.Members, reports.Member{ID: h.id, Local: true, Services: h.services})
 	if h.addrless {
 		in.LostAddrs = h.frontends
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // All hosts hear all, but few act. A host's heirs are the first three of its peers that report. Those that could take
-// it over come first, and among equals rank decides. Only the heirs ping the host often, take it over, and tell the
+// it over come first, and among equals their rank decides. Only the heirs ping the host often, take it over, and tell the
 // others that it is gone. So the work for one host's fault grows with the cluster, and not with its square.
 //
 // Each host finds the heirs by itself, from the reports that it gets. While hosts hear different peers, more than three
@@ -50,19 +50,19 @@ func ListWilling(owner *reports.Member, members []reports.Member) (willing []*re
 			willing = append(willing, m)
 		}
 	}
-	slices.SortFunc(willing, func(a, b *reports.Member) int { return cmp.Compare(rank(owner.ID, b.ID), rank(owner.ID, a.ID)) })
+	slices.SortFunc(willing, func(a, b *reports.Member) int { return rankOf(a, owner).compare(rankOf(b, owner)) })
 	return willing
 }
 
 // countAhead returns how many hosts come before a candidate among an owner's heirs. It stops counting at maxHeirs.
 func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 	candidateIsAble := m.isAble(candidate, owner)
-	candidateRank := rank(owner.ID, candidate.ID)
+	candidateRank := rankOf(candidate, owner)
 	comesFirst := func(other *reports.Member) bool {
 		if other.ID == owner.ID || other.ID == candidate.ID {
 			return false
 		}
-		outranks := rank(owner.ID, other.ID) > candidateRank
+		outranks := rankOf(other, owner).compare(candidateRank) < 0
 		if candidateIsAble {
 			return outranks && m.isAble(other, owner)
 		}
@@ -83,19 +83,49 @@ func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 	return ahead
 }
 
-// rank orders the peers of an owner. All hosts agree on the order, and it differs for each owner
-// (rendezvous hashing, Thaler and Ravishankar 1998).
-func rank(owner, peer string) uint64 {
+// A rank orders the peers of an owner. All hosts agree on the order, since it follows from the reports.
+type rank struct {
+	// lacking counts the owner's services that the peer does not have. A standby forwards only its own services, so the
+	// clients of these would fail.
+	lacking int
+	// hash gives each owner another order (rendezvous hashing, Thaler and Ravishankar 1998).
+	hash uint64
+}
+
+func rankOf(peer, owner *reports.Member) (r rank) {
+	for i := range owner.Services {
+		if !hasService(peer, owner.Services[i].ID) {
+			r.lacking++
+		}
+	}
 	var room [2*reports.MaxIDLen + 1]byte
-	pair := append(room[:0], owner...)
+	pair := append(room[:0], owner.ID...)
 	pair = append(pair, 0)
-	pair = append(pair, peer...)
-	return siphash.Hash(0, 0, pair)
+	pair = append(pair, peer.ID...)
+	r.hash = siphash.Hash(0, 0, pair)
+	return r
+}
+
+// compare returns a negative number if r comes first, and a positive one if other does.
+func (r rank) compare(other rank) int {
+	return cmp.Or(cmp.Compare(r.lacking, other.lacking), cmp.Compare(other.hash, r.hash))
+}
+
+func hasService(host *reports.Member, id reports.ServiceID) bool {
+	for i := range host.Services {
+		if host.Services[i].ID == id {
+			return true
+		}
+	}
+	return false
 }
 
 // describeSelf returns what this host's reports say about it, as far as that decides who is an heir.
 func (m *Machine) describeSelf(in *Input) reports.Member {
 	self := reports.Member{ID: m.cfg.ID, Node: m.cfg.Node, Frontends: in.Frontends, NoTakeover: in.NoTakeover}
+	if local := slices.IndexFunc(in.Members, func(member reports.Member) bool { return member.Local }); local >= 0 {
+		self.Services = in.Members[local].Services
+	}
 	for _, p := range m.peers {
 		if p.takeover.Phase != Idle {
 			self.Takeovers = append(self.Takeovers, reports.HashHost(p.ID))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A story is a simulated world with the default times, and faults that a test chooses. The invariants of
@@ -159,6 +160,27 @@ func TestNobodyWaitsForAnUnwillingHeir(t *testing.T) {
 		require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), 2*time.Second)
 		unwilling |= only(s.standbyOf(s.hosts[0]).n)
 		s.runFor(time.Minute)
+		require.Equal(t, 1, s.counts[takeovers])
+	}
+}
+
+// Whichever peer has most of the owner's services takes it over, and does not wait for the turns of the others.
+func TestHeirHasTheOwnersServices(t *testing.T) {
+	const hosts = 6
+	all := []reports.ServiceReport{{ID: reports.HashService("web")}, {ID: reports.HashService("api")}, {ID: reports.HashService("mail")}}
+	for best := 1; best < hosts; best++ {
+		s := newStory(t, hosts, func(w *world) {
+			for _, h := range w.hosts {
+				h.services = all[:1]
+			}
+			w.hosts[0].services = all
+			w.hosts[best].services = all[1:]
+		})
+		owner := s.hosts[0]
+		s.powerOff(owner)
+		require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(owner)), 2*time.Second)
+		s.runFor(time.Minute)
+		require.Same(t, s.hosts[best], s.standbyOf(owner))
 		require.Equal(t, 1, s.counts[takeovers])
 	}
 }

@@ -288,5 +288,5 @@ func (p *peer) claimsID(owner string) bool {
 
 // outranks reports whether another standby comes before this host.
 func (m *Machine) outranks(standby, owner *peer) bool {
-	return rank(owner.ID, standby.ID) > rank(owner.ID, m.cfg.ID)
+	return rankOf(standby.Member, owner.Member).compare(rankOf(&m.self, owner.Member)) < 0
 }

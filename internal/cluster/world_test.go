@@ -76,6 +76,7 @@ type host struct {
 	id         string
 	node       netip.AddrPort
 	frontends  []netip.Addr
+	services   []reports.ServiceReport
 	pinned     bool
 	noTakeover bool
 	awaited    []string        // see cluster.Input

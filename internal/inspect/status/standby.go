@@ -1,8 +1,11 @@
 package status
 
 import (
+	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
@@ -56,12 +59,27 @@ func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool
 	case absent > 1 && survivors <= absent:
 		return Obstacle{Why: "the remaining hosts would be no majority"}
 	}
+	if lacking := s.listLackingServices(willing[first]); len(lacking) > 0 {
+		return Obstacle{
+			Why:  fmt.Sprintf("no peer has all of its services; %s, whose turn it would be, lacks %s", willing[first].ID, strings.Join(lacking, " and ")),
+			Cure: "give one peer all of them, with weight 0 for those that it does not serve",
+		}
+	}
 	for _, a := range self.Frontends {
 		if o := s.findObstacleAt(a, willing[first], sameLink); o.Why != "" {
 			return o
 		}
 	}
 	return Obstacle{}
+}
+
+// listLackingServices returns the names of this host's services that a peer does not have.
+func (s *Status) listLackingServices(peer *reports.Member) []string {
+	shared := s.Reported(peer)
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(s.Services)), func(name string) bool {
+		_, isShared := shared[name]
+		return isShared
+	})
 }
 
 // findObstacleAt is FindObstacle for one address, and for the standby whose turn comes first.

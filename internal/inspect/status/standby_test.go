@@ -16,6 +16,7 @@ func TestFindObstacle(t *testing.T) {
 	own := netip.MustParseAddr("192.0.2.1")
 	elsewhere := netip.MustParseAddr("198.51.100.1")
 	far := map[string]probe.Distance{"b": {IsFar: true}, "c": {IsFar: true}}
+	other := []reports.ServiceReport{{ID: reports.HashService("other")}}
 	for name, tt := range map[string]struct {
 		mode   dpr.ForwardingMode
 		change func(s *Status)
@@ -42,8 +43,13 @@ func TestFindObstacle(t *testing.T) {
 		}, "two distant hosts"},
 		"a second network": {dpr.L2, func(s *Status) {
 			s.Members[0].Frontends = []netip.Addr{own, elsewhere}
-			s.Services["mail"] = ServiceState{Addrs: []netip.Addr{elsewhere}}
+			s.Services["web"] = ServiceState{Addrs: []netip.Addr{own, elsewhere}}
 		}, "not on all"},
+		"b has another service": {dpr.L2, func(s *Status) { s.Members[1].Services = other }, ""},
+		"c has another service": {dpr.L2, func(s *Status) { s.Members[2].Services = other }, ""},
+		"no peer has a service": {dpr.L2, func(s *Status) {
+			s.Services["mail"] = ServiceState{Addrs: []netip.Addr{own}}
+		}, "lacks mail"},
 	} {
 		paths := []probe.PathStatus{{Frontend: netip.AddrPortFrom(own, 80), OK: tt.mode != dpr.NoPath, Mode: tt.mode}}
 		s := Status{
@@ -51,6 +57,10 @@ func TestFindObstacle(t *testing.T) {
 			Services: map[string]ServiceState{"web": {Addrs: []netip.Addr{own}}},
 			Paths:    map[string][]probe.PathStatus{"b": paths, "c": paths},
 		}
+		for i := range s.Members {
+			s.Members[i].Services = []reports.ServiceReport{{ID: reports.HashService("web")}}
+		}
+		s.Members[1].Frontends = []netip.Addr{netip.MustParseAddr("192.0.2.2")}
 		if tt.change != nil {
 			tt.change(&s)
 		}
