@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/statefile"
 )
 
 // The file is a sequence of small JSON values. A single one for 100,000 templates would take more memory than their table.
@@ -73,18 +74,13 @@ func (k *Keeper) replaceFile(now time.Time) error {
 		}
 		return nil
 	}
-	f, err := os.OpenFile(k.cfg.File+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return err
-	}
-	values := json.NewEncoder(f)
-	for b := range encodeInBatches(k.engine.Templates(now), templatesPerValue) {
-		if err = values.Encode(savedTemplates{Written: now, Templates: b}); err != nil {
-			break
+	return statefile.ReplaceInPieces(k.cfg.File, 0o600, func(file io.Writer) error {
+		values := json.NewEncoder(file)
+		for b := range encodeInBatches(k.engine.Templates(now), templatesPerValue) {
+			if err := values.Encode(savedTemplates{Written: now, Templates: b}); err != nil {
+				return err
+			}
 		}
-	}
-	if err := errors.Join(err, f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(f.Name(), k.cfg.File)
+		return nil
+	})
 }

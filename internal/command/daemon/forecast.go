@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -18,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/util/statefile"
 	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
 
@@ -129,7 +131,7 @@ func (fc *forecaster) record(svc *serviceForecast, mean float64) {
 	if svc.file == "" {
 		return
 	}
-	f, err := os.OpenFile(svc.file, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o644)
+	f, err := os.OpenFile(svc.file, os.O_APPEND|os.O_CREATE|os.O_WRONLY|syscall.O_NOFOLLOW, 0o644)
 	if err == nil {
 		_, err = fmt.Fprintf(f, "%d %g\n", svc.stepStart.Unix(), mean)
 		if closeErr := f.Close(); err == nil {
@@ -182,10 +184,7 @@ func (fc *forecaster) loadHistory(service string, now time.Time) *serviceForecas
 		return svc
 	}
 	if recent.Len() < len(old) {
-		err := os.WriteFile(svc.file+".new", []byte(recent.String()), 0o644)
-		if err == nil {
-			err = os.Rename(svc.file+".new", svc.file)
-		}
+		err := statefile.Replace(svc.file, []byte(recent.String()), 0o644)
 		fc.dropFileOnError(svc, err)
 	}
 	return svc

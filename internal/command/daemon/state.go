@@ -7,6 +7,7 @@ import (
 	"os"
 
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/util/statefile"
 )
 
 // drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that
@@ -20,7 +21,7 @@ func persistenceFile(socket string) string { return socket + ".templates" }
 func saveDrain(socket string, what status.Drain) error {
 	if what != (status.Drain{}) {
 		text, _ := json.Marshal(what) // booleans cannot fail
-		return os.WriteFile(drainFile(socket), text, 0o644)
+		return statefile.Replace(drainFile(socket), text, 0o644)
 	}
 	return removeIfPresent(drainFile(socket))
 }
