@@ -1,12 +1,12 @@
 package steer
 
 import (
-	"bytes"
 	"fmt"
 	"net"
 	"os"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -33,21 +33,36 @@ func (d *Device) ListHazards(interfaces []string) (warnings []string) {
 	return warnings
 }
 
-var flushesRuleset = regexp.MustCompile(`(?m)^\s*flush\s+ruleset`)
+var (
+	flushesRuleset   = regexp.MustCompile(`(?m)^\s*flush\s+ruleset`)
+	definesInetTable = regexp.MustCompile(`(?m)^\s*(?:add\s+)?table\s+inet\s+([^\s{;]+)`)
+)
 
-// mayFlushRuleset reports whether another program has an inet table, as firewalls do but not iptables, unless the
-// distribution's firewall file is harmless.
+// mayFlushRuleset reports whether the distribution's firewall file is in use, and may flush the ruleset.
 func (d *Device) mayFlushRuleset() bool {
+	var file []byte // stays empty in a container, which does not see the host's file
 	for _, name := range []string{"/etc/nftables.conf", "/etc/nftables.nft"} {
-		if text, err := os.ReadFile(name); err == nil && !flushesRuleset.Match(text) {
+		text, err := os.ReadFile(name)
+		if err == nil && !flushesRuleset.Match(text) {
 			return false
 		}
+		file = append(file, text...)
 	}
 	tables, _ := d.nft.dump(nftKind(unix.NFT_MSG_GETTABLE), make([]byte, nftHeaderLen))
 	return slices.ContainsFunc(tables, func(body []byte) bool {
-		name := findAttr(body[nftHeaderLen:], unix.NFTA_TABLE_NAME)
-		return body[0] == unix.NFPROTO_INET && !bytes.HasPrefix(name, []byte(tableName))
+		name := unix.ByteSliceToString(findAttr(body[nftHeaderLen:], unix.NFTA_TABLE_NAME))
+		return body[0] == unix.NFPROTO_INET && isTableOfFirewallFile(name, file)
 	})
+}
+
+// isTableOfFirewallFile reports whether an inet table seems to come from a firewall's file: the file defines it, or it
+// has the customary name. Programs such as firewalld and Podman have tables of their own, and flush only those.
+func isTableOfFirewallFile(name string, file []byte) bool {
+	if strings.HasPrefix(name, tableName) { // a saved ruleset has the router's tables, too
+		return false
+	}
+	definesIt := func(match [][]byte) bool { return string(match[1]) == name }
+	return name == "filter" || slices.ContainsFunc(definesInetTable.FindAllSubmatch(file, -1), definesIt)
 }
 
 // mayDisplaceShaper reports whether an interface has no ingress filters, although it has a shaper's qdisc or the host
