@@ -85,6 +85,7 @@ func (r *router) Status() status.Status {
 			Addrs:            slices.Clone(service.Addrs),
 			Backup:           slices.Clone(service.Backup),
 			Direct:           slices.Clone(service.Direct),
+			PeersAreDirect:   !service.BalancePeers,
 			Conns:            r.usage.served(service.Name),
 			Waiting:          r.notifier.Waiting(service.Name),
 			Waits:            r.notifier.Waits(service.Name, time.Minute),

@@ -280,7 +280,7 @@ func TestNoRouterThere(t *testing.T) {
 	require.Regexp(t, "b +- +its router is silent; if the host is on, it serves the clients that dial it", a.mustCall("status --socket "+a.socket()))
 	for _, f := range a.doctor() {
 		require.Equal(t, f.Peer == "b", f.Level == "bad", f)
-		require.True(t, f.Peer == "" || f.Text == cure, f)
+		require.True(t, f.Peer == "" || strings.HasPrefix(f.Text, cure), f)
 	}
 }
 

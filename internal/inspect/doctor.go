@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/inspect/events"
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
@@ -67,11 +66,7 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 	s := r.node.Status()
 	var ids []string
 	for i := range s.Members {
-		m := &s.Members[i]
-		stoppedOnPurpose := m.State == reports.Down && m.Final
-		if !stoppedOnPurpose {
-			ids = append(ids, m.ID)
-		}
+		ids = append(ids, s.Members[i].ID)
 	}
 	list := []doctor.Finding{}
 	described := make(map[string]doctor.Description)

@@ -25,11 +25,12 @@ type witnessRouter struct {
 	hosts      []string // the others that run, and itself
 	heirs      []string // those that have found x unreachable
 	errorFromX error
+	wasStopped bool // x has sent a final report
 }
 
 func (w witnessRouter) Members() []reports.Member {
 	node := netip.MustParseAddrPort("192.0.2.1:6080")
-	members := []reports.Member{{ID: "x", State: reports.Down, Node: node}}
+	members := []reports.Member{{ID: "x", State: reports.Down, Final: w.wasStopped, Node: node}}
 	for _, id := range w.hosts {
 		members = append(members, reports.Member{ID: id, State: reports.Up, Node: node, Local: id == w.id})
 	}
@@ -90,4 +91,11 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestStoppedRouterIsNamed(t *testing.T) {
+	router := witnessRouter{id: "a", hosts: []string{"a"}, wasStopped: true, errorFromX: syscall.ECONNREFUSED}
+	response := httptest.NewRecorder()
+	router.inspector().current().serveDoctor(response, httptest.NewRequest("GET", "/api/doctor", nil))
+	require.Contains(t, response.Body.String(), `"level":"bad","text":"host x: no router is running there: start it, or retire`)
 }

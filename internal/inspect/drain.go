@@ -37,14 +37,19 @@ func (r *run) drain(ctx context.Context, request drainRequest) (Host, error) {
 	if request.By != "" && !reports.ValidID(request.By) {
 		return Host{}, fmt.Errorf("the request is by %q, which is no valid ID", request.By)
 	}
+	r.draining.Lock()
+	defer r.draining.Unlock()
 	if err := r.node.Drain(request.Drain); err != nil {
 		return Host{}, err
 	}
+	r.Log.Info(describeDrain(request.Drain), "event", "drain", "by", request.By)
+
+	// The change holds even if it cannot be saved, since a host with a full disk may well need a drain.
 	if save := r.extras.Load().SaveDrain; save != nil {
 		if err := save(request.Drain); err != nil {
 			r.Log.Warn("the next router will not know of this change", "err", err)
+			return Host{}, fmt.Errorf("%s has made the change, but a restart of its router would undo it: %w: fix that, and repeat the command", r.id, err)
 		}
 	}
-	r.Log.Info(describeDrain(request.Drain), "event", "drain", "by", request.By)
 	return r.viewSelf(ctx, struct{}{})
 }

@@ -66,6 +66,8 @@ type Inspector struct {
 	refusing atomic.Bool
 	// sharedCalls holds a *sharedCall for each host and path; see callShared.
 	sharedCalls sync.Map
+	// draining is held while a drain is made and saved, so that the last one is also the one that is saved.
+	draining sync.Mutex
 }
 
 // Extras are what the command knows and does beyond an embedded router. Each may be zero.

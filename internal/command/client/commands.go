@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/url"
 	"os"
 	"slices"
@@ -260,9 +261,9 @@ func drainCommand() *cobra.Command {
 		Short: "Keep new connections away from a host; default: this one",
 		Args:  cli.ArgCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
-still dial there, unless the service lists the client as direct. Its open connections continue.
-The clients that persistence has bound to it keep coming, too, unless you give --force.
-It stays drained until undrain, also if its router restarts.
+still dial there, unless the client is direct, as the cluster's own hosts are without balance_peers.
+Its open connections continue. The clients that persistence has bound to it keep coming, too, unless you give --force.
+It stays drained until undrain, also if its router restarts. If the host cannot save that, the command fails.
 A program that embeds the router forgets the drain when it exits.`,
 	}
 	connect := clientFlag(cmd)
@@ -328,15 +329,24 @@ func explainTimeout(host string, h *inspect.Host) error {
 
 // remindOfDirect says which clients still reach a drained host, since a test of that host is worthless if a peer responds.
 func remindOfDirect(out io.Writer, h *inspect.Host) {
-	var lists []string
-	for name, s := range h.Services {
-		if len(s.Direct) > 0 {
-			lists = append(lists, fmt.Sprint(s.Direct, " for ", name))
+	servicesByClients := make(map[string][]string)
+	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
+		s := h.Services[name]
+		clients := h.ID + " itself" // its own packets never pass its router
+		if s.PeersAreDirect {
+			clients = "the cluster's own hosts"
 		}
+		if len(s.Direct) > 0 {
+			clients += fmt.Sprint(" and ", s.Direct)
+		}
+		servicesByClients[clients] = append(servicesByClients[clients], name)
 	}
-	slices.Sort(lists)
-	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless they come from a client that is listed as direct. Direct clients: %s.\n",
-		h.ID, cmp.Or(strings.Join(lists, ", "), "none"))
+	var lists []string
+	for _, clients := range slices.Sorted(maps.Keys(servicesByClients)) {
+		lists = append(lists, clients+" for "+strings.Join(servicesByClients[clients], ", "))
+	}
+	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless they come from a direct client. Direct clients: %s.\n",
+		h.ID, cmp.Or(strings.Join(lists, "; "), "none"))
 }
 
 // describeRemaining says which connections a draining host still has.

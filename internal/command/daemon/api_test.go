@@ -31,6 +31,20 @@ func TestDoctorOfUnknownBackup(t *testing.T) {
 	}, time.Minute, 50*time.Millisecond)
 }
 
+func TestDrainThatCannotBeSavedFails(t *testing.T) {
+	r := start(t, goodSettings)
+	require.NoError(t, os.Mkdir(drainFile(r.initial.Socket), 0o700))
+
+	status, _, errs := r.call("drain")
+	require.NotZero(t, status)
+	require.Contains(t, errs, "a restart of its router would undo it")
+	require.Contains(t, errs, drainFile(r.initial.Socket))
+
+	require.NoError(t, os.Remove(drainFile(r.initial.Socket)))
+	status, _, errs = r.call("drain")
+	require.Zero(t, status, errs)
+}
+
 // If a command fails, it prints one line that says how to fix it.
 func TestErrorsSayWhatToDo(t *testing.T) {
 	r := start(t, goodSettings)

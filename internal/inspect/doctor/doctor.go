@@ -251,7 +251,7 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 	theirs, err := h.Ask(ctx, id)
 	took := time.Since(sent)
 	if errors.Is(err, ErrNoRouter) {
-		f.addPresence(peerIsOn, "control channel", id, "bad", err.Error())
+		f.addPresence(peerIsOn, "control channel", id, "bad", err.Error()+`, or retire the host by running "carom remove" there`)
 		return Description{}, false
 	}
 	if err != nil {

@@ -110,7 +110,7 @@ func TestHealth(t *testing.T) {
 		{apart, true, "", "this host cannot join the others: this host refuses reports"},
 		{lost, false, "", "this host has lost the addresses [192.0.2.11]"},
 		{blocked, false, "up\npeer b: " + noChannel + "\npeer c: the path is blocked", ""},
-		{ill, false, "up\nservice web: its server is unhealthy", ""},
+		{ill, false, "up\nservice web: its server is unhealthy: it does not listen, or fails its check", ""},
 	} {
 		h := Host{Status: &tt.status}
 		if tt.refusing {
@@ -126,10 +126,12 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-// Only faults are findings, and paths have their own.
+// Only faults are findings. Paths and servers that fail their checks have their own.
 func TestExclusionsAreExamined(t *testing.T) {
 	s := status.Status{ID: "a", Exclusions: []checks.Exclusion{
-		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
+		{Service: "web", Host: "b", Reason: "no-answers", Why: "it is ill", Fault: true},
+		{Service: "web", Host: "e", Reason: "unhealthy", Why: "it is dead", Fault: true},
+		{Service: "web", Host: "f", Reason: "check-timeout", Why: "it hangs", Fault: true},
 		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
 		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},
 	}}

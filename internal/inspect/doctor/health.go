@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -53,10 +54,19 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: h.describeBlockedPeers()}
 	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
 		if h.HasServerFault(name) {
-			health.unhealthy = append(health.unhealthy, fmt.Sprintf("service %s: its server is unhealthy", name))
+			health.unhealthy = append(health.unhealthy, h.describeServerFault(name))
 		}
 	}
 	return health, nil
+}
+
+// describeServerFault says that this host's server is unhealthy, and whether its check fails or times out.
+func (h *Host) describeServerFault(service string) string {
+	reason := eligibility.Unhealthy
+	if self := h.findMember(h.ID); self != nil && h.Reported(self)[service].Slow {
+		reason = eligibility.TimedOut
+	}
+	return fmt.Sprintf("service %s: %s", service, reason.Description())
 }
 
 // describeBlockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.

@@ -94,11 +94,15 @@ func checkConntrackRoom(folder string) error {
 	return nil
 }
 
+// reasonsWithOwnFinding are the reasons for an exclusion that another check names once, however many hosts see them.
+// Each host speaks for its own server, and JudgeLoss finds the host or path that loses packets.
+var reasonsWithOwnFinding = []eligibility.Reason{eligibility.Unhealthy, eligibility.TimedOut, eligibility.PathLossy}
+
 // examineExclusions adds a finding for each host that gets no connections because of a fault.
 func examineExclusions(f *findings, s *status.Status) {
 	found := false
 	for _, x := range s.Exclusions {
-		hasOwnFinding := x.IsShownAsPath() || x.Reason == string(eligibility.PathLossy)
+		hasOwnFinding := x.IsShownAsPath() || slices.Contains(reasonsWithOwnFinding, eligibility.Reason(x.Reason))
 		if x.Fault && !hasOwnFinding {
 			f.add("eligibility", x.Host, "bad", x.Sentence(s.ID))
 			found = true

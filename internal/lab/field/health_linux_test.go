@@ -178,7 +178,7 @@ func serveOnlyPrimary(s *site) {
 	h1.setCheck("false")
 	s.host(3).setCheck("false")
 	for _, name := range []string{"h1", "h3"} {
-		h1.awaitLine("doctor", name+" gets no new connections of web from h1", "unhealthy")
+		h1.awaitLine("status", name+" gets no new connections of web from h1", "unhealthy")
 	}
 	s.awaitServers(h1, "h2")
 	for range 10 {
