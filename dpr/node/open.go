@@ -50,6 +50,9 @@ func (m otherMachine) openRouter(cfg Config) (*router, error) {
 		return nil, err
 	}
 	parts := routerParts{Parts: opened}
+	if opened.IsUserspace {
+		parts.datapathKind = Userspace
+	}
 	if cfg.BeforeAttach != nil {
 		if err := cfg.BeforeAttach(); err != nil {
 			parts.close()
@@ -73,8 +76,6 @@ type routerParts struct {
 	closers      []func() error                // the other parts of the system, in opening order
 	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
-	lowerGuard   func(guardPart) error         // ends a part of SuppressResets; nil without a kernel
-	guardedUntil time.Time                     // until when SuppressResets holds new flows; zero if it did not when the router opened
 }
 
 // canHold reports whether the datapath can hold packets. Without that, a takeover would reset the connections

@@ -263,7 +263,7 @@ func (r *router) applyFirstState(first *setup) error {
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{inherited})
 	r.inheritWait(first)
-	r.wiring.guardedUntil = r.parts.guardedUntil
+	r.wiring.guardedUntil = r.parts.GuardedUntil
 
 	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
 	r.wiring.applied.Services = first.endpoints()
@@ -277,7 +277,7 @@ func (r *router) applyFirstState(first *setup) error {
 	if err := r.publishSelf(first); err != nil {
 		return err
 	}
-	if len(r.wait.starting) > 0 || !r.parts.guardedUntil.IsZero() {
+	if len(r.wait.starting) > 0 || !r.parts.GuardedUntil.IsZero() {
 		r.updatePickers(time.Now()) // Without constraints, the engine would serve the clients that wait.
 	}
 	return nil

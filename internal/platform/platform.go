@@ -6,6 +6,7 @@ import (
 	"context"
 	"net"
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -60,7 +61,26 @@ type Parts struct {
 	Network network.Stack
 	// Pinned says that the connections that peers have redirected here survive the router.
 	Pinned bool
+	// IsUserspace says that Datapath behaves like the one in user space: it can send probes, and forwards nothing
+	// without a router.
+	IsUserspace bool
+	// GuardedUntil is until when the guard of a boot holds new flows; see node.SuppressResets. It is zero if no guard did
+	// that when the router opened.
+	GuardedUntil time.Time
+	// LowerGuard ends a part of that guard, if there is one. It is nil on a machine that can have none.
+	LowerGuard func(GuardPart) error
 }
+
+// A GuardPart is a part of what the guard of a boot does. The parts end in this order.
+type GuardPart uint8
+
+// The parts of a guard.
+const (
+	NoPart GuardPart = iota
+	HeldSYNs
+	HeldDatagrams
+	WholeGuard
+)
 
 // A Tunnel carries packets to and from the peers. [gue.Uplink.WithControl] makes one. Its methods are called from
 // several goroutines.

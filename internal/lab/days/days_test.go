@@ -1,0 +1,219 @@
+package days
+
+import (
+	"flag"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+var (
+	overlap = flag.Bool("overlap", false, "let the operator's actions overlap, which may cost sessions")
+	trace   = flag.Bool("trace", false, "print the timeline of each day, not only of those that fail")
+)
+
+// A client keeps its server for as long as that server runs, whatever the operator does, and whichever address the client
+// dials. Each day is named after its seed.
+//
+// The seed fixes the cluster, the clients and the actions, but not the order of the routers' goroutines. So a day that has
+// failed may pass the next time. Read its timeline.
+func TestDays(t *testing.T) {
+	skip.SpareProcessors()
+	for seed := range skip.Size[uint64](3, 200) {
+		t.Run(fmt.Sprint(seed+1), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				w := playDay(seed+1, t.TempDir())
+				defer func() {
+					if t.Failed() || *trace {
+						t.Logf("the timeline:\n%s", &w.timeline)
+					}
+				}()
+				require.Empty(t, w.faults)
+				require.Positive(t, w.redirectedTCP, "TCP connections were redirected")
+				require.Positive(t, w.redirectedUDP, "datagrams were redirected")
+			})
+		})
+	}
+}
+
+// This is the control: without persistence, the TCP clients lose their sessions even if nothing happens.
+func TestLostSessionsAreNoticed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDice(1)
+		w := newWorld(d.fork(), t.TempDir())
+		w.webPersistence = 0
+		w.begin(d)
+		time.Sleep(5 * time.Second)
+		w.end()
+		require.NotEmpty(t, w.faults)
+		for _, fault := range w.faults {
+			require.Regexp(t, "^TCP client .* loses its session", fault)
+		}
+	})
+}
+
+const actionsPerDay = 5
+
+// playDay plays one day, and returns its world once that has ended.
+func playDay(seed uint64, folder string) *world {
+	d := newDice(seed)
+	w := newWorld(d.fork(), folder)
+	w.begin(d)
+	for range actionsPerDay {
+		if *overlap {
+			w.playOverlapping(d.fork())
+			d.sleep(1, 4)
+		} else {
+			oneOf(d, actions...).playOn(oneOf(d, w.hosts...), d.fork())
+			d.sleep(8, 12)
+		}
+	}
+	time.Sleep(maxWait)
+	w.end()
+	return w
+}
+
+// playOverlapping plays an action, during which the router of another host may restart.
+func (w *world) playOverlapping(d dice) {
+	first := oneOf(d, actions...)
+	second := oneOf(d, restart, kill)
+	h := oneOf(d, w.hosts...)
+	other := oneOf(d, w.hosts...)
+
+	var overlapping sync.WaitGroup
+	defer overlapping.Wait()
+	if other != h && !first.isForAllHosts {
+		own := d.fork()
+		overlapping.Go(func() {
+			own.sleep(0, 8)
+			second.playOn(other, own)
+		})
+	}
+	first.playOn(h, d)
+}
+
+// An action is what an operator does to a host, or what happens to it. It returns once all is running again.
+type action struct {
+	name          string
+	play          func(*host, dice)
+	isForAllHosts bool
+}
+
+func (a action) playOn(h *host, d dice) {
+	h.w.locked(func() { h.w.note("== %s: %s", h.name, a.name) })
+	a.play(h, d)
+}
+
+var (
+	restart = action{name: "the router restarts", play: restartRouter}
+	kill    = action{name: "the router is killed", play: crashRouter}
+)
+
+var actions = []action{
+	restart,
+	kill,
+	{name: "the clock is set while the router restarts", play: setClock},
+	{name: "all routers restart in turn", play: restartInTurn, isForAllHosts: true},
+	{name: "all routers restart at once", play: restartAtOnce, isForAllHosts: true},
+	{name: "reboot", play: reboot},
+	{name: "power failure", play: func(h *host, d dice) { cyclePower(h, d, d.seconds(4, 35)) }},
+	{name: "drain", play: drainForAWhile},
+	{name: "deploy", play: deploy},
+	{name: "the server restarts", play: restartServer},
+	{name: "the link loses packets", play: losePackets},
+}
+
+func restartRouter(h *host, d dice) {
+	h.stopRouter()
+	d.sleep(0.1, 1)
+	h.startRouter()
+}
+
+func crashRouter(h *host, d dice) {
+	h.killRouter()
+	d.sleep(1.1, 2) // systemd waits for a second
+	h.startRouter()
+}
+
+// setClock sets a host's clock between two routers. At other times the clock does not matter, since hosts tell each other
+// only ages.
+func setClock(h *host, d dice) {
+	h.stopRouter()
+	d.sleep(0.1, 1)
+	h.stepClock(oneOf(d, -time.Hour, -30*time.Second, 30*time.Second, time.Hour))
+	h.startRouter()
+}
+
+func restartInTurn(h *host, d dice) {
+	for _, each := range h.w.hosts {
+		restartRouter(each, d)
+		d.sleep(0, 3)
+	}
+}
+
+func restartAtOnce(h *host, d dice) {
+	var restarting sync.WaitGroup
+	for _, each := range h.w.hosts {
+		own := d.fork()
+		restarting.Go(func() {
+			own.sleep(0, 0.5)
+			restartRouter(each, own)
+		})
+	}
+	restarting.Wait()
+}
+
+func reboot(h *host, d dice) {
+	h.stopServer()
+	h.stopRouter()
+	cyclePower(h, d, d.seconds(4, 15))
+}
+
+// cyclePower switches a host off and on. Its server may then start before its router, or after it.
+func cyclePower(h *host, d dice, offFor time.Duration) {
+	h.powerOff()
+	time.Sleep(offFor)
+	h.boot()
+
+	var starting sync.WaitGroup
+	serverDelay := d.seconds(0.1, 1.5)
+	starting.Go(func() {
+		time.Sleep(serverDelay)
+		h.startServer()
+	})
+	d.sleep(0.3, 1.5)
+	h.startRouter()
+	starting.Wait()
+}
+
+func drainForAWhile(h *host, d dice) {
+	h.drain()
+	d.sleep(2, 6)
+	h.undrain()
+}
+
+func deploy(h *host, d dice) {
+	h.drain()
+	d.sleep(2, 4)
+	restartServer(h, d)
+	d.sleep(1, 2)
+	h.undrain()
+}
+
+func restartServer(h *host, d dice) {
+	h.stopServer()
+	d.sleep(0.3, 4)
+	h.startServer()
+}
+
+func losePackets(h *host, d dice) {
+	h.setLoss(oneOf(d, 0.03, 0.1))
+	d.sleep(4, 10)
+	h.setLoss(0)
+}

@@ -1,0 +1,219 @@
+package days
+
+import (
+	"bytes"
+	"context"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A process is one run of a router. The node calls it, and the types of this file, without the world's lock.
+type process struct {
+	platform.Machine // nil, since the servers do not listen through the node
+
+	w      *world
+	kernel *kernel
+	node   *node.Node
+	file   string // its PersistenceFile
+
+	tun      *queue[[]byte]
+	udp      map[uint16]udpSocket // by port
+	listener listener
+	streams  []*stream
+	proxied  []netip.Addr // the addresses that it has taken over
+}
+
+func (p *process) addr() netip.Addr { return p.kernel.host.addr }
+
+// act calls f under the world's lock, unless the process has ended. So nothing that a killed router does has an effect.
+func (p *process) act(f func()) {
+	p.w.locked(func() {
+		if p.kernel.router == p {
+			f()
+		}
+	})
+}
+
+// OpenParts implements platform.Machine.
+func (p *process) OpenParts(cfg platform.Config) (platform.Parts, error) {
+	at := netip.AddrPortFrom(p.addr(), cfg.TunnelPort)
+	p.tun = newQueue[[]byte]()
+	p.listener = listener{newQueue[net.Conn](), net.TCPAddrFromAddrPort(at)}
+	p.udp = make(map[uint16]udpSocket)
+	for _, port := range []uint16{cfg.TunnelPort, cfg.ReportPort} {
+		p.udp[port] = udpSocket{newQueue[datagram](), p, port}
+	}
+	uplink, err := gue.Open(gue.Config{Addr: at, Conn: p.udp[cfg.TunnelPort], Keys: cfg.Keys})
+	if err != nil {
+		return platform.Parts{}, err
+	}
+
+	d := newDatapath(p, uplink)
+	parts := platform.Parts{
+		Device:      d.Filter(tun{p}),
+		Replies:     rawSocket{p},
+		Tunnel:      uplink.WithControl(),
+		Reports:     p.udp[cfg.ReportPort],
+		Listener:    p.listener,
+		Dial:        p.dial,
+		Datapath:    d,
+		Network:     neighbourhood{p: p},
+		Pinned:      true,
+		IsUserspace: true,
+		LowerGuard:  p.lowerGuard,
+	}
+	p.w.locked(func() {
+		p.w.note("%s starts a router", p.kernel.host.name)
+		p.kernel.router = p
+		if lasts(p.kernel.holdsDatagrams) {
+			parts.GuardedUntil = p.kernel.holdsDatagrams
+		}
+		d.inherit(p.kernel)
+	})
+	return parts, d.Load()
+}
+
+func (p *process) lowerGuard(part platform.GuardPart) error {
+	k := p.kernel
+	p.act(func() {
+		switch part {
+		case platform.HeldSYNs:
+			k.holdsSYNs = time.Time{}
+		case platform.HeldDatagrams:
+			k.holdsDatagrams = time.Time{}
+		case platform.WholeGuard:
+			k.dropsResets = time.Time{}
+		}
+	})
+	return nil
+}
+
+// A routerLog adds a router's log to the timeline.
+type routerLog struct{ p *process }
+
+func (l routerLog) Write(line []byte) (int, error) {
+	_, message, _ := bytes.Cut(bytes.TrimSpace(line), []byte("msg="))
+	l.p.act(func() { l.p.w.note("    %s: %s", l.p.kernel.host.name, message) })
+	return len(line), nil
+}
+
+// A tun is the device between a router and its kernel.
+type tun struct{ p *process }
+
+func (t tun) Read(pkts []dpr.Packet) (int, error) {
+	pkt, err := t.p.tun.get()
+	if err != nil {
+		return 0, os.ErrClosed
+	}
+	buf := pkts[0].Buf
+	pkts[0] = dpr.Packet{Buf: buf, Off: dpr.Headroom, Len: copy(buf[dpr.Headroom:], pkt)}
+	return 1, nil
+}
+
+func (t tun) Write(pkts []dpr.Packet) (int, error) {
+	t.p.act(func() {
+		for i := range pkts {
+			t.p.kernel.deliver(pkts[i].Bytes())
+		}
+	})
+	return len(pkts), nil
+}
+
+func (t tun) Close() error { return t.p.tun.Close() }
+
+// A rawSocket sends a router's packets to clients, and to peers by their MAC addresses.
+type rawSocket struct{ p *process }
+
+func (rawSocket) SetPeers([]dpr.Peer) error { return nil } // the kernel's state has them
+
+func (r rawSocket) Write(pkts []dpr.Packet) (int, error) {
+	r.p.act(func() {
+		for i := range pkts {
+			if via, found := r.findNextHop(&pkts[i]); found {
+				r.p.w.route(r.p.kernel, via, slices.Clone(pkts[i].Bytes()))
+			}
+		}
+	})
+	return len(pkts), nil
+}
+
+func (r rawSocket) findNextHop(pkt *dpr.Packet) (via netip.Addr, found bool) {
+	if pkt.Verdict != dpr.ToPeer {
+		h := parse(pkt.Bytes())
+		return h.Destination().Addr(), true
+	}
+	if state := r.p.kernel.state; state != nil {
+		for _, peer := range state.Peers {
+			if peer.ID == pkt.Peer {
+				return peer.Node.Addr(), true
+			}
+		}
+	}
+	return via, false
+}
+
+// A neighbourhood is the network.Stack of a process. All hosts are on one link, whose gateway always responds.
+type neighbourhood struct {
+	network.NopStack
+	p *process
+}
+
+func (neighbourhood) OnLinkPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, 24).Masked() }
+
+func (neighbourhood) IsIsolated(context.Context) bool { return false }
+
+func (n neighbourhood) HasListener(dpr.Proto, netip.Addr, uint16) (listens bool, _ error) {
+	n.p.act(func() { listens = n.p.kernel.host.isServing })
+	return listens, nil
+}
+
+func (n neighbourhood) IsAddrInUse(ctx context.Context, a netip.Addr) (isInUse bool) {
+	answersARP := func(h *host) bool {
+		if h.addr == a {
+			return !h.kernel.isOff
+		}
+		router := h.kernel.router
+		return router != nil && router != n.p && slices.Contains(router.proxied, a)
+	}
+	const arpTimeout = 200 * time.Millisecond
+	cadence.Sleep(ctx, arpTimeout)
+	n.p.act(func() { isInUse = slices.ContainsFunc(n.p.w.hosts, answersARP) })
+	return isInUse
+}
+
+// SetProxied attracts the packets for the new addresses, unless their owners are on.
+func (n neighbourhood) SetProxied(addrs []netip.Addr) error {
+	p := n.p
+	p.act(func() {
+		for _, owner := range p.w.hosts {
+			isNew := slices.Contains(addrs, owner.addr) && !slices.Contains(p.proxied, owner.addr)
+			if isNew && owner.kernel.isOff {
+				p.w.arp[owner.addr] = p.kernel.host
+			}
+		}
+		p.proxied = slices.Clone(addrs)
+	})
+	return nil
+}
+
+func (n neighbourhood) YieldedAddrs() (yielded []netip.Addr) {
+	p := n.p
+	p.act(func() {
+		for _, a := range p.proxied {
+			if p.w.arp[a] != p.kernel.host {
+				yielded = append(yielded, a)
+			}
+		}
+	})
+	return yielded
+}
