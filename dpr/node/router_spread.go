@@ -47,7 +47,8 @@ func (u *udpReturns) observe(service string, snap *lb.Snapshot, outcome *checks.
 			flows += n
 			withFlows = append(withFlows, h.ID)
 		}
-		if h.Eligible() {
+		// A router that has just started may find no peer eligible. Their flows are not this host's share.
+		if h.Eligible() || h.Estimate() > 0 {
 			weight += int64(h.Weight)
 		}
 	}
