@@ -5,7 +5,10 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"sync"
 	"sync/atomic"
+
+	"github.com/carom-dpr/carom/internal/packet/gso"
 )
 
 // A Device carries packets between the engine's host and something else: the
@@ -63,12 +66,18 @@ type Link interface {
 // and Write, without a header of its own: the interfaces of songgao/water, an
 // *os.File of a TUN opened with IFF_NO_PI, one end of a packet pipe.
 //
-// Its Close must unblock a pending Read, or Router.Run cannot end.
+// Such a carrier knows no offloads. So the Device completes partial checksums, and writes a GSO packet segment by
+// segment. It drops a packet whose GSO does not fit its headers. It makes one Write at a time.
+//
+// The carrier's Close must unblock a pending Read, or Router.Run cannot end.
 func FromReadWriter(rw io.ReadWriteCloser) Device { return &readWriter{rw: rw} }
 
 type readWriter struct {
 	rw     io.ReadWriteCloser
 	closed atomic.Bool
+
+	writing sync.Mutex
+	segment []byte // has room for any segment, once there has been a GSO packet
 }
 
 func (d *readWriter) Read(pkts []Packet) (int, error) {
@@ -84,12 +93,37 @@ func (d *readWriter) Read(pkts []Packet) (int, error) {
 }
 
 func (d *readWriter) Write(pkts []Packet) (int, error) {
+	d.writing.Lock()
+	defer d.writing.Unlock()
 	for i := range pkts {
-		if _, err := d.rw.Write(pkts[i].Bytes()); err != nil {
+		if err := d.writeSegments(pkts[i].Bytes(), pkts[i].GSO); err != nil {
 			return i, closedError(&d.closed, err)
 		}
 	}
 	return len(pkts), nil
+}
+
+// writeSegments writes the ordinary packets that a packet stands for. The caller holds the lock.
+func (d *readWriter) writeSegments(packet []byte, g GSO) error {
+	var split gso.Splitter
+	left := gso.Offloads{Type: gso.Type(g.Type), NeedsCsum: g.NeedsCsum, CsumStart: g.CsumStart, CsumOffset: g.CsumOffset, Size: g.Size}
+	if !split.Start(packet, left) {
+		return nil
+	}
+	if g.Type == GSONone {
+		_, err := d.rw.Write(packet) // Start has completed its checksum.
+		return err
+	}
+	if d.segment == nil {
+		d.segment = make([]byte, MaxPacket)
+	}
+	for split.Left() > 0 {
+		headers, payload := split.Segment(d.segment)
+		if _, err := d.rw.Write(append(headers, payload...)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (d *readWriter) Close() error {

@@ -168,15 +168,14 @@ func TestCompleteChecksum(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := s.gsoPacket(1)
 			p.GSO.Type = dpr.GSONone
-			require.True(t, segment.CompleteChecksum(&p))
+			require.True(t, new(segment.Splitter).Start(&p))
 			require.Equal(t, s.bytes(false), p.Bytes())
 			require.Zero(t, p.GSO)
 		})
 	}
 	p := tcp4(10).gsoPacket(5)
-	require.False(t, segment.CompleteChecksum(&p), "a GSO packet is not one packet")
 	p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, uint16(p.Len-17)
-	require.False(t, segment.CompleteChecksum(&p), "the field ends one byte beyond the packet")
+	require.False(t, new(segment.Splitter).Start(&p), "the field ends one byte beyond the packet")
 }
 
 func TestTrimPadding(t *testing.T) {
