@@ -9,6 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -190,27 +191,44 @@ func (r *router) choosePolicy(s *Service, c *choice.Constraints, mustStay bool) 
 	}
 }
 
+// A pricing says which peers have a price.
+type pricing uint8
+
+const (
+	priceFar     pricing = iota // the default
+	priceNone                   // policies.IgnorePrice
+	priceRelayed                // policies.PriceRelayed
+)
+
+// unwrapPricing returns a policy without the wrapper that chooses its pricing, and that pricing.
+func unwrapPricing(policy lb.Policy) (lb.Policy, pricing) {
+	switch wrapper := choices.ByValue(policy).(type) {
+	case policies.IgnorePrice:
+		return wrapper.Policy, priceNone
+	case policies.PriceRelayed:
+		return wrapper.Policy, priceRelayed
+	}
+	return policy, priceFar
+}
+
 // setPrices sets lb.Host.Price in a service's snapshot, as the wrapper around its policy asks. It returns the policy
 // without that wrapper.
 func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]route) lb.Policy {
-	pricesRelay := false
-	switch wrapper := policy.(type) {
-	case policies.IgnorePrice:
-		return wrapper.Policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
-	case policies.PriceRelayed:
-		policy = wrapper.Policy
-		pricesRelay = true
+	policy, prices := unwrapPricing(policy)
+	if prices == priceNone {
+		return policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
 	}
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = routes[h.ID].priced().Price(pricesRelay)
+		h.Price = routes[h.ID].priced().Price(prices == priceRelayed)
 	}
 	return policy
 }
 
 // isDryRun reports whether the service is only measured, and never redirected.
 func (s *Service) isDryRun() bool {
-	_, stays := s.Policy.(policies.Stay)
+	policy, _ := unwrapPricing(s.Policy)
+	_, stays := choices.ByValue(policy).(policies.Stay)
 	return stays
 }
 

@@ -81,7 +81,7 @@ type hostState struct {
 func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
 	x := &snapshotSummary{
 		service:    service,
-		policy:     policy,
+		policy:     ByValue(policy),
 		built:      time.Now(),
 		clock:      s.Taken,
 		isComplete: len(s.Hosts) <= maxCandidates,

@@ -276,3 +276,16 @@ func TestPriceIsNotTheReasonToLeaveAFullHost(t *testing.T) {
 	c := made.Index().byHash[1]
 	require.NotContains(t, c.Explain("h01").Text, "detour")
 }
+
+func TestAPolicyByPointerIsExplainedLikeItsValue(t *testing.T) {
+	explain := func(policy lb.Policy) *Why {
+		made := new(Log)
+		recordingInto(made, policy).Build(snapshotOf(14, 10)).Pick(lb.Flow{Conn: 1}, 0)
+		record := made.Index().byHash[1]
+		return record.Explain("h01")
+	}
+	byValue := explain(policies.PowerOfD{})
+	require.True(t, byValue.Candidates[1].Compared)
+	require.Equal(t, byValue, explain(&policies.PowerOfD{}))
+	require.True(t, heedsPrices(&policies.SlowStart{Policy: &policies.LeastConnections{}}))
+}

@@ -1,16 +1,34 @@
 package choices
 
 import (
+	"reflect"
 	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // sampleMask selects the decisions that are timed: one flow in 16, since reading the clock
 // twice takes about as long as a decision. The flow's hash selects them, so that no state is
 // shared.
 const sampleMask = 1<<4 - 1
+
+// ByValue returns the value that a policy points to, if that value is itself a policy of package policies. Otherwise it
+// returns its argument. A program may write &policies.Stay{} for policies.Stay{}, so whoever looks at a policy's type
+// calls ByValue first.
+func ByValue(p lb.Policy) lb.Policy {
+	pointer := reflect.ValueOf(p)
+	if pointer.Kind() != reflect.Pointer || pointer.IsNil() {
+		return p
+	}
+	target := pointer.Type().Elem()
+	isReadyMade := target.PkgPath() == reflect.TypeFor[policies.Stay]().PkgPath()
+	if !isReadyMade || !target.Implements(reflect.TypeFor[lb.Policy]()) {
+		return p
+	}
+	return pointer.Elem().Interface().(lb.Policy)
+}
 
 // Recording returns a policy that chooses like the given one, and adds its choices to the log.
 func (c *Log) Recording(service string, p lb.Policy) lb.Policy { return recordingPolicy{p, service, c} }

@@ -11,7 +11,7 @@ import (
 
 // heedsPrices reports whether a policy is known to give distant peers only the spillover.
 func heedsPrices(p lb.Policy) bool {
-	switch p := p.(type) {
+	switch p := ByValue(p).(type) {
 	case policies.LeastConnections, policies.PowerOfD, policies.ResourceLoad, policies.Holders, policies.Spillover:
 		return true
 	case *policies.SlowStart:
