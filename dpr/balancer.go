@@ -145,7 +145,7 @@ func (c *balancer) bindsClients() bool { return c.BindingTime() > 0 }
 
 // mayWaitForRouter reports whether the wait that began with the end of this host's last router may go on.
 func (c *callState) mayWaitForRouter() bool {
-	return c.engine.epoch.Add(c.now).Before(c.balancer.WaitUntil)
+	return c.now < c.engine.clock(c.balancer.WaitUntil)
 }
 
 func (c *balancer) listsAsDirect(client netip.Addr) bool {

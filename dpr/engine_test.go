@@ -104,7 +104,7 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts dpr.Options) *fixture {
 				{ID: "h2", Weight: 1, Live: e.Live("h2", s)},
 				{ID: "h3", Weight: 1, Live: e.Live("h3", s)},
 			},
-		}, nil, time.Now()))
+		}, nil, b.now))
 	}
 	return b
 }

@@ -10,7 +10,7 @@ import (
 // SetConstraints sets a service's snapshot and picker again, with other constraints.
 func (e Control) SetConstraints(name string, c choice.Constraints) error {
 	last := e.view.Load().serviceNamed(name, e.serviceIndex).currentBalancer()
-	return e.SetSnapshot(name, builtPolicy{last.picker}, last.snap, &c, e.epoch.Add(last.snap.Taken))
+	return e.SetSnapshot(name, builtPolicy{last.picker}, last.snap, &c, e.epoch.Load().Add(last.snap.Taken))
 }
 
 type builtPolicy struct{ picker lb.Picker }

@@ -33,7 +33,8 @@ type Flow struct {
 // or not, and one that stays is seen once. The loop's body may take its time, since no lock is held.
 func (e *Engine) Flows() iter.Seq[Flow] {
 	return func(yield func(Flow) bool) {
-		for f := range e.Control().DescribeFlows(e.epoch) {
+		const anyTime = 0 // A Flow has no idle time.
+		for f := range e.describeFlows(anyTime) {
 			if !yield(Flow{FlowKey: f.FlowKey, Service: f.Service, Peer: f.Peer, Proto: f.Proto, State: f.State.String()}) {
 				return
 			}
@@ -43,6 +44,11 @@ func (e *Engine) Flows() iter.Seq[Flow] {
 
 // DescribeFlows is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
 func (e control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
+	return e.describeFlows(e.millis(now))
+}
+
+// describeFlows is DescribeFlows for a time in the table's milliseconds.
+func (e *Engine) describeFlows(now uint32) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
 		for f := range e.store.Flows() {
@@ -59,9 +65,9 @@ func (e control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 				flow := udpFlow{&entry}
 				f.SeenReply = flow.hasReply()
 				f.Unreplied = flow.isUnreplied()
-				f.ClientIdle = flow.clientIdle(e.millis(now))
+				f.ClientIdle = flow.clientIdle(now)
 			}
-			f.Idle = e.idleTime(&entry, e.millis(now))
+			f.Idle = e.idleTime(&entry, now)
 			if ok && !yield(f) {
 				return
 			}

@@ -122,23 +122,29 @@ type routerDevices struct {
 	out outputs
 }
 
-// modeTo returns the engine's fixed mode or else the best one, if the devices can send in that mode.
-func (r routerDevices) modeTo(peer PeerID) ForwardingMode {
+// pathTo returns a path in the engine's fixed mode or else in the best one, if the devices can send in that mode.
+func (r routerDevices) pathTo(peer PeerID) path {
 	fixed := r.Engine.cfg.Mode
 	_, sendsToPeers := r.Network.(PeerSetter)
 	link, knowsLinks := r.Network.(Link)
-	isElsewhere := knowsLinks && link.LinkMTU(peer) == 0
+	byLink := path{mode: L2}
+	if knowsLinks {
+		byLink.mtu = min(link.LinkMTU(peer), MaxPacket)
+	}
+	isElsewhere := knowsLinks && byLink.mtu == 0
 	switch {
 	case fixed == L2 && isElsewhere:
-		return NoPath
+		return path{mode: NoPath}
+	case fixed == L2:
+		return byLink
 	case fixed != NoPath:
-		return fixed
+		return path{mode: fixed}
 	case sendsToPeers && !isElsewhere:
-		return L2
+		return byLink
 	case r.Tunnel != nil:
-		return Tunnel
+		return path{mode: Tunnel}
 	}
-	return NoPath
+	return path{mode: NoPath}
 }
 
 // setPeers passes the peers on to the devices that need them.

@@ -224,7 +224,7 @@ func (s *templateSlot) nextVersion() uint32 {
 	if !s.isProven() && s.balancer.LacksTemplates {
 		return 0
 	}
-	seconds := s.engine.epoch.Add(s.now).Unix()
+	seconds := s.engine.epoch.Load().Add(s.now).Unix()
 	return uint32(min(max(seconds, int64(s.version())+1), math.MaxUint32))
 }
 

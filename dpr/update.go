@@ -29,9 +29,8 @@ type roster struct {
 	peers     []Peer      // a copy of wanted, with the IDs that the engine has assigned
 	isApplied bool        // the devices need not be told the peers again
 	devices   peerDevices // nil unless a Router runs
-	// modes says by name how the devices reach each peer, and is NoPath for one that they do not reach. It lacks the
-	// peers that they have not been asked about.
-	modes     map[string]ForwardingMode
+	// paths says by name how the devices reach each peer. It lacks the peers that they have not been asked about.
+	paths     map[string]path
 	deviceErr error       // why the devices lack the peers, if they do
 	logged    once.Filter // the problems that were logged lately
 }
@@ -42,11 +41,17 @@ type offer struct {
 	taken    time.Time
 }
 
+// A path is how the devices reach a peer.
+type path struct {
+	mode ForwardingMode // NoPath if they do not reach it
+	mtu  int            // that of the link, if the mode is L2 and the devices know it; otherwise 0
+}
+
 // peerDevices are the devices of a Router, as far as peers concern them.
 type peerDevices interface {
 	setPeers([]Peer) error
-	// modeTo returns the mode in which packets can reach a peer that setPeers has named, or NoPath.
-	modeTo(PeerID) ForwardingMode
+	// pathTo returns how packets can reach a peer that setPeers has named.
+	pathTo(PeerID) path
 }
 
 // Update tells the engine which hosts offer a service, and how loaded they are now. The service's Policy chooses
@@ -75,11 +80,11 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	services := e.currentServices()
-	i := slices.IndexFunc(services, func(s Service) bool { return s.Name == service })
-	if i < 0 {
+	s := findService(services, service)
+	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
-	if err := validateSnapshot(service, services[i].Policy, hosts); err != nil {
+	if err := validateSnapshot(service, s.Policy, hosts); err != nil {
 		return err
 	}
 	if err := validateHosts(hosts.Hosts); err != nil {
@@ -90,7 +95,7 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	before := r.offersOf(own)
 	offers := maps.Clone(before)
 	offers[service] = offer{snapshot: e.withGauges(service, *hosts), taken: now}
-	modesBefore := r.modes
+	pathsBefore := r.paths
 	if err := e.applyOffers(offers, own); err != nil {
 		return err
 	}
@@ -107,7 +112,7 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 		e.logProblem(cmp.Or(problem, checkWeights(service, hosts.Hosts)), now)
 	}
 
-	if maps.Equal(modesBefore, r.modes) { // New modes concern the policies of all services.
+	if maps.Equal(pathsBefore, r.paths) { // New paths concern the policies of all services.
 		offers = map[string]offer{service: offers[service]}
 	}
 	e.tellPolicies(services, offers)
@@ -223,8 +228,8 @@ func (e *Engine) applyOffers(offers map[string]offer, own map[string][]netip.Add
 	if err := e.applyPeers(offers, own); err != nil {
 		return err
 	}
-	// The devices can tell the modes only once they have the peers. New modes in turn change how the peers are described.
-	if modesChanged := e.roster.findModes(); modesChanged {
+	// The devices can tell the paths only once they have the peers. New paths in turn change how the peers are described.
+	if pathsChanged := e.roster.findPaths(); pathsChanged {
 		return e.applyPeers(offers, own)
 	}
 	return nil
@@ -234,9 +239,9 @@ func (e *Engine) applyOffers(offers map[string]offer, own map[string][]netip.Add
 func (e *Engine) tellPolicies(services []Service, offers map[string]offer) {
 	own := frontendsByService(services)
 	for name, o := range offers {
-		i := slices.IndexFunc(services, func(s Service) bool { return s.Name == name })
+		policy := findService(services, name).Policy
 		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
-		err := e.Control().SetSnapshot(name, services[i].Policy, e.roster.flagUnreached(o.snapshot), constraints, o.taken)
+		err := e.Control().SetSnapshot(name, policy, e.roster.flagUnreached(o.snapshot), constraints, o.taken)
 		e.logProblem(err, o.taken)
 		for _, h := range o.snapshot.Hosts {
 			if e.roster.isUnreached(h.ID) {
@@ -285,23 +290,23 @@ func (e *Engine) applyPeers(offers map[string]offer, own map[string][]netip.Addr
 	return nil
 }
 
-// findModes asks the devices how they reach each peer, since routes change. It reports whether the answers are new.
-func (r *roster) findModes() (changed bool) {
+// findPaths asks the devices how they reach each peer, since routes change. It reports whether the answers are new.
+func (r *roster) findPaths() (changed bool) {
 	if r.devices == nil || r.deviceErr != nil {
 		return false
 	}
-	modes := make(map[string]ForwardingMode, len(r.peers))
+	paths := make(map[string]path, len(r.peers))
 	for _, p := range r.peers {
-		modes[p.Name] = r.devices.modeTo(p.ID)
+		paths[p.Name] = r.devices.pathTo(p.ID)
 	}
-	changed = !maps.Equal(modes, r.modes)
-	r.modes = modes
+	changed = !maps.Equal(paths, r.paths)
+	r.paths = paths
 	return changed
 }
 
 func (r *roster) isUnreached(peer string) bool {
-	mode, wasAsked := r.modes[peer]
-	return wasAsked && mode == NoPath
+	p, wasAsked := r.paths[peer]
+	return wasAsked && p.mode == NoPath
 }
 
 // flagUnreached returns a snapshot in which the peers that packets cannot reach are not eligible.
@@ -321,7 +326,7 @@ func (r *roster) flagUnreached(s lb.Snapshot) *lb.Snapshot {
 
 // modeOf returns a peer's mode. As long as nothing says otherwise, the peer is taken to be on this host's Ethernet.
 func (e *Engine) modeOf(peer string) ForwardingMode {
-	return cmp.Or(e.cfg.Mode, e.roster.modes[peer], L2)
+	return cmp.Or(e.cfg.Mode, e.roster.paths[peer].mode, L2)
 }
 
 // Peers returns the peers that Update has named, sorted by name. A program that calls Process itself finds there
@@ -349,13 +354,22 @@ func (e *Engine) attach(devices peerDevices) error {
 		return nil
 	}
 	r.isApplied = false
-	services := e.currentServices()
-	own := frontendsByService(services)
-	if err := e.applyOffers(r.offersOf(own), own); err != nil {
+	if err := e.reapplyOffers(); err != nil {
 		return err
 	}
-	e.tellPolicies(services, r.offers)
 	return r.deviceErr
+}
+
+// reapplyOffers derives the peers and all pickers from the last snapshots again, after the services or the devices have
+// changed. The caller holds the roster's lock.
+func (e *Engine) reapplyOffers() error {
+	services := e.currentServices()
+	own := frontendsByService(services)
+	if err := e.applyOffers(e.roster.offersOf(own), own); err != nil {
+		return err
+	}
+	e.tellPolicies(services, e.roster.offers)
+	return nil
 }
 
 // detach undoes attach.
@@ -379,7 +393,7 @@ func (e *Engine) describePeers(offers map[string]offer, own map[string][]netip.A
 			p.Name = h.ID
 			p.Node = netip.AddrPortFrom(h.Addr, 0)
 			p.Mode = e.modeOf(h.ID)
-			p.MTU = cmp.Or(e.cfg.MTU, ethernetMTU)
+			p.MTU = cmp.Or(e.cfg.MTU, e.roster.paths[h.ID].mtu, ethernetMTU)
 			p.NoRelay = p.Mode == L2 // there may be no tunnel
 			if p.Mode != L2 {
 				p.MTU -= header.TunnelOverhead(h.Addr.Unmap().Is6())

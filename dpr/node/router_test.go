@@ -118,7 +118,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 2)
-		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
+		require.Equal(t, 10*n.cfg.Period, policy.last.Taken.Truncate(n.cfg.Period))
 		n.prober = probe.New(probe.Config{Offloads: true, Completed: n.engine.Control().CompletedHandshakes})
 		require.False(t, usable())
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
