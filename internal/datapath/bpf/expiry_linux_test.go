@@ -191,10 +191,10 @@ func (h *segmentHistory) listKnown() map[*segmentClient]bool {
 	for f := range h.claims {
 		note(f)
 	}
-	for inner := range h.host.diff.progs.nat.all() {
+	for inner := range h.host.diff.progs.nat.all(new(error)) {
 		note(inner.decode())
 	}
-	for _, f := range h.host.diff.flows.all() {
+	for _, f := range h.host.diff.flows.all(new(error)) {
 		if f.Peer == 0 {
 			h.supervised++
 		}

@@ -7,7 +7,9 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
@@ -141,7 +143,7 @@ func TestFullMapOfFlows(t *testing.T) {
 
 // The map is nil here, so any use of it panics.
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
-	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
+	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
 	require.False(t, m.Find(new(dpr.FlowRecord)))
 	require.Empty(t, slices.Collect(m.Flows()))
@@ -162,5 +164,32 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
 			r.flows.Delete(&got)
 		}
+	}
+}
+
+// A list that was cut short must not pass for the whole map: a router that finds no connection removes its pins.
+func TestOnlyTheLastKeyEndsAMap(t *testing.T) {
+	for name, tt := range map[string]struct {
+		second, wantErr error
+		wantFlows       int
+	}{
+		"the end":   {second: ebpf.ErrKeyNotExist, wantFlows: 6},
+		"no memory": {second: unix.ENOMEM, wantErr: unix.ENOMEM, wantFlows: 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			results := []error{nil, tt.second}
+			read := func(*ebpf.MapBatchCursor, []datapathFlowKey, []datapathFlow) (int, error) {
+				err := results[0]
+				results = results[1:]
+				return 3, err
+			}
+			var err error
+			flows := 0
+			for range inBatches(read, &err) {
+				flows++
+			}
+			require.ErrorIs(t, err, tt.wantErr)
+			require.Equal(t, tt.wantFlows, flows)
+		})
 	}
 }

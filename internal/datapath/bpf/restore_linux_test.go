@@ -62,7 +62,7 @@ func (r *rig) takeSnapshot() mapSnapshot {
 	for e, s := range d.services {
 		p.services[e] = struct{ held, takenOver bool }{s.HoldUntil != 0, s.TakenOver != 0}
 	}
-	for key, f := range r.flows.all() {
+	for key, f := range r.flows.all(new(error)) {
 		p.flows[key.decode().Client.Port()] = nameOf(f.Peer)
 	}
 	return p

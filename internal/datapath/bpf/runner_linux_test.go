@@ -138,7 +138,7 @@ func (k *runner) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 // clearNAT removes all NAT entries, and what is known about fragments.
 func (k *runner) clearNAT(t *testing.T) {
 	t.Helper()
-	for inner, e := range k.progs.nat.all() {
+	for inner, e := range k.progs.nat.all(new(error)) {
 		require.NoError(t, k.progs.nat.remove(inner, e))
 	}
 	require.Zero(t, k.progs.nat.size())

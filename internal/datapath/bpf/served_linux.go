@@ -115,7 +115,8 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 	dp.mu.Unlock()
 	err = dp.withNATTable("ServedFlows", func(t *natTable) error {
 		now := dp.router.ticks()
-		for inner, e := range t.all() {
+		var listErr error
+		for inner, e := range t.all(&listErr) {
 			wanted := peers
 			if e.Frontend == inner.Frontend {
 				wanted = own
@@ -140,7 +141,7 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 			}
 			list = append(list, f)
 		}
-		return nil
+		return listErr
 	})
 	return list, err
 }
@@ -190,7 +191,8 @@ func (dp *Datapath) forgetEnded(t *natTable) (foundNone bool) {
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
 	foundNone = true
-	for inner, e := range t.all() {
+	var listErr error
+	for inner, e := range t.all(&listErr) {
 		if e.has(natUDP) || !e.isTranslated(inner) {
 			continue
 		}
@@ -202,7 +204,7 @@ func (dp *Datapath) forgetEnded(t *natTable) (foundNone bool) {
 		}
 	}
 	_ = dp.removeSocketless(t, keys, entries)
-	return foundNone
+	return foundNone && listErr == nil
 }
 
 // lookUpSockets returns the state of each connection, by its inner tuple.

@@ -60,7 +60,8 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 	due = min(firstLookUp, udp.New, udp.Flow)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
-	for inner, e := range t.all() {
+	var listErr error
+	for inner, e := range t.all(&listErr) {
 		idle := min(e.idle(now), running)
 		fate := flowstate.Keep
 		switch {
@@ -93,7 +94,7 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 			err = t.uncount(inner, e)
 		}
 	}
-	return due, errors.Join(err, dp.removeSocketless(t, keys, entries))
+	return due, errors.Join(listErr, err, dp.removeSocketless(t, keys, entries))
 }
 
 // removeSocketless removes those of the entries whose sockets are gone or in TIME_WAIT.
