@@ -6,8 +6,12 @@
 //
 // Without arguments it makes a small capture, and replays that.
 //
-// It reads pcap and pcapng files with Ethernet frames (also with VLAN tags), raw IP packets,
-// loopback or PPP. The engine treats packets as coming from the network.
+// It reads what tcpdump and Wireshark write: pcap and pcapng files, also compressed with gzip, of Ethernet (also with
+// VLAN tags), of "tcpdump -i any", of raw IP, loopback or PPP. The file "-" is the standard input. Packets that the
+// snapshot length has cut off are filled up with zeros, and checksums that were left to a network card are completed.
+// A long TCP packet counts as several segments. The totals at the end say which frames were skipped, and why.
+//
+// The engine treats packets as coming from the network.
 // Its clock follows the timestamps of the capture, so that idle flows expire at the right time.
 //
 // A line has the packet's number, the time since the first packet in seconds, the verdict, the
@@ -52,11 +56,13 @@ func run(args []string, stdout, stderr io.Writer) int {
 
 // replayFile opens the capture and replays it.
 func replayFile(o *options, out io.Writer) (err error) {
-	in, err := os.Open(o.file)
-	if err != nil {
-		return err
+	in := os.Stdin
+	if o.file != "-" {
+		if in, err = os.Open(o.file); err != nil {
+			return err
+		}
+		defer in.Close()
 	}
-	defer in.Close()
 	capture, err := openCapture(in)
 	if err != nil {
 		return fmt.Errorf("%s: %w", o.file, err)
@@ -66,9 +72,13 @@ func replayFile(o *options, out io.Writer) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.engine.Close()) }()
-	if err := r.run(capture); err != nil {
+	err = r.run(capture)
+	r.finish(capture)
+	if err == nil && capture.frames > 0 && capture.skipped[unknownLink] == capture.frames {
+		err = errors.New(unknownLink)
+	}
+	if err != nil {
 		return fmt.Errorf("%s: %w", o.file, err)
 	}
-	r.finish()
 	return nil
 }

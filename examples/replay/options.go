@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -21,9 +22,10 @@ type options struct {
 	config dpr.Config
 	hosts  []lb.Host // this host and its peers, as policies see them
 	policy lb.Policy
-	gso    int
 	file   string
 }
+
+const ethernetMTU = 1500
 
 // parseOptions reads the command line. Errors name the flag and the remedy.
 func parseOptions(args []string, stderr io.Writer) (*options, error) {
@@ -37,8 +39,7 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	f.Func("service", "`name=proto:port@address[,address]`, or port-port; once for each service", o.addService)
 	f.Func("peer", "`id[@address[,address]]` of a host that flows may be redirected to; packets for its addresses count as redirected by it; once for each", o.addPeer)
 	policy := f.String("policy", "least-connections", "\"send-to id\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
-	f.IntVar(&o.config.MTU, "mtu", 1500, "MTU of the network between the hosts, in `bytes`; the tunnel takes 44 of them")
-	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as GSO packets with segments of this size")
+	f.IntVar(&o.config.MTU, "mtu", ethernetMTU, "MTU of the network between the hosts, in `bytes`; the tunnel takes 44 of them")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}
@@ -46,15 +47,13 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 		return nil, errors.New("give the name of one capture after the flags")
 	}
 	o.file = f.Arg(0)
+	o.config.MTU = cmp.Or(o.config.MTU, ethernetMTU)
 	return o, o.check(*policy)
 }
 
 func (o *options) check(policy string) (err error) {
-	switch {
-	case len(o.config.Services) == 0:
+	if len(o.config.Services) == 0 {
 		return errors.New("no -service: say what clients dial, for example -service web=tcp:80@198.51.100.1")
-	case o.gso < 0 || o.gso > dpr.MaxPacket:
-		return fmt.Errorf("-gso %d: must be between 0 and %d", o.gso, dpr.MaxPacket)
 	}
 	o.policy, err = o.parsePolicy(policy)
 	return err

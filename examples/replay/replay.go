@@ -14,7 +14,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -26,11 +25,9 @@ type replay struct {
 	peers  []dpr.Peer
 	out    io.Writer
 	before map[string]uint64 // the counters before the packet
-	origin time.Time         // of the capture
-	start  time.Time         // of the engine's clock
-	now    time.Time         // by the engine's clock
-	frames int
-	shown  map[string]bool // the verdicts and states that were printed
+	origin time.Time         // the time of the capture's first packet
+	now    time.Time         // by the engine's clock, which has the zero time at that packet
+	shown  map[string]bool   // the verdicts and states that were printed
 }
 
 func newReplay(o *options, out io.Writer) (*replay, error) {
@@ -41,8 +38,7 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &replay{options: o, engine: engine, out: out, start: time.Now(), shown: map[string]bool{}}
-	r.now = r.start
+	r := &replay{options: o, engine: engine, out: out, shown: map[string]bool{}}
 	if err := r.configure(); err != nil {
 		return nil, errors.Join(err, engine.Close())
 	}
@@ -73,26 +69,26 @@ func (r *replay) configure() error {
 // columns is the format of the headings, and of a packet's line.
 const columns = "%6s %12s  %-12s %-12s %s"
 
-func (r *replay) run(c capture) error {
+func (r *replay) run(c *capture) error {
 	fmt.Fprintf(r.out, columns+" | changes\n", "frame", "seconds", "verdict", "flow state", "packet")
 	for {
-		data, at, err := nextPacket(c, &r.frames)
+		data, at, err := c.nextPacket()
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		r.processPacket(data, at)
+		r.processPacket(c.frames, data, at)
 	}
 }
 
 // processPacket processes a packet, and those that it releases.
-func (r *replay) processPacket(data []byte, at time.Time) {
+func (r *replay) processPacket(frame int, data []byte, at time.Time) {
 	if r.origin.IsZero() {
 		r.origin = at
 	}
-	if now := r.start.Add(at.Sub(r.origin)); now.After(r.now) {
+	if now := (time.Time{}).Add(at.Sub(r.origin)); now.After(r.now) {
 		r.now = now
 	}
 	r.engine.Tick(r.now)
@@ -101,10 +97,10 @@ func (r *replay) processPacket(data []byte, at time.Time) {
 	}
 	p := dpr.NewPackets(1, max(len(data), headerRoom))[0]
 	p.Len = copy(p.Buf[p.Off:], data)
-	p.GSO = r.gsoOf(data)
+	p.GSO = gsoOf(data, r.config.MTU)
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
-	r.printPacket(fmt.Sprint(r.frames), at, data, &pkts[0])
+	r.printPacket(fmt.Sprint(frame), at, data, &pkts[0])
 	r.printReleased(at)
 }
 
@@ -122,27 +118,6 @@ func (r *replay) printReleased(at time.Time) {
 	}
 }
 
-// gsoOf returns what a device would report for a packet that contains several segments, or for a SYN that was
-// captured before a network card completed its checksum.
-func (r *replay) gsoOf(data []byte) dpr.GSO {
-	var h header.Packet
-	if h.Parse(data) != header.OK || h.Proto != header.ProtoTCP {
-		return dpr.GSO{}
-	}
-	partial := checksum.Fold(checksum.Pseudo(h.Src[:], h.Dst[:], h.Proto, uint32(h.Len)-uint32(h.L4)))
-	if h.TCPFlags&header.SYN != 0 && header.TCP(data[h.L4:]).Checksum() == partial {
-		return dpr.GSO{NeedsCsum: true, CsumStart: h.L4, CsumOffset: 16}
-	}
-	if r.gso == 0 || h.PayloadLen <= r.gso {
-		return dpr.GSO{}
-	}
-	g := dpr.GSO{Type: dpr.GSOTCP4, HdrLen: uint16(h.Len - h.PayloadLen), Size: uint16(r.gso)}
-	if h.Version == 6 {
-		g.Type = dpr.GSOTCP6
-	}
-	return g
-}
-
 // printPacket prints the line for a packet.
 func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Packet) {
 	verdict := p.Verdict.String()
@@ -153,7 +128,7 @@ func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Pack
 	if !known {
 		state = "-"
 	}
-	what := joinNonEmpty(r.takeNotes(), describeChanges(in, p))
+	what := joinNonEmpty(r.takeNotes(), describeChanges(in, p), describeSegments(p))
 	r.shown[p.Verdict.String()] = true
 	r.shown[state] = true
 	seconds := fmt.Sprintf("%.6f", at.Sub(r.origin).Seconds())
@@ -229,17 +204,23 @@ func (r *replay) proto(service string) dpr.Proto {
 }
 
 // finish explains the words that were printed, and prints the totals.
-func (r *replay) finish() {
+func (r *replay) finish(c *capture) {
 	r.explain("Verdicts", verdictWords)
 	r.explain("Flow states", stateWords)
 	counters := r.engine.Counters()
-	fmt.Fprintf(r.out, "\n%d frames\n", r.frames)
+	fmt.Fprintf(r.out, "\n%d frames\n", c.frames)
 	for _, group := range []struct{ prefix, label string }{{"verdict/", ""}, {"dropped/", "dropped: "}, {"flows/", "in the table: "}} {
 		for _, name := range slices.Sorted(maps.Keys(counters)) {
 			if detail, isInGroup := strings.CutPrefix(name, group.prefix); isInGroup && counters[name] > 0 {
 				fmt.Fprintf(r.out, "%8d %s%s\n", counters[name], group.label, detail)
 			}
 		}
+	}
+	for _, why := range slices.Sorted(maps.Keys(c.skipped)) {
+		fmt.Fprintf(r.out, "%8d skipped: %s\n", c.skipped[why], why)
+	}
+	if c.restored > 0 {
+		fmt.Fprintf(r.out, "%8d cut off by the snapshot length, and filled up with zeros\n", c.restored)
 	}
 }
 
@@ -293,6 +274,14 @@ func describeChanges(in []byte, p *dpr.Packet) string {
 		list = append(list, "what follows the IP header")
 	}
 	return strings.Join(list, ", ")
+}
+
+// describeSegments says how a packet that is too long for the tunnel passes it.
+func describeSegments(p *dpr.Packet) string {
+	if p.Verdict != dpr.ToPeer || p.GSO.Type == dpr.GSONone {
+		return ""
+	}
+	return fmt.Sprintf("in segments of %d bytes", p.GSO.Size)
 }
 
 // describeReply describes a packet that the engine has created.

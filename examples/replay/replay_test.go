@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -97,7 +96,7 @@ func TestConnection(t *testing.T) {
 	lines := runReplay(t, "-policy", "send-to h2", name)
 	requireWords(t, lines[0], "1 ", "0.000000", "peer h2", "embryonic", "192.0.2.10 > 198.51.100.1", "80 S ", "| ttl 64 to 63, checksum")
 	requireWords(t, lines[1], "3 ", "1.000000", "peer h2", "established", "| ttl", "last 6 bytes cut off")
-	requireWords(t, lines[2], "4 ", "network", "established", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1456")
+	requireWords(t, lines[2], "4 ", "peer h2", "established", "payload 1460", "in segments of 1416 bytes")
 	requireWords(t, lines[3], "5 ", "peer h2", "established", "ICMP", "| ttl")
 	requireWords(t, lines[4], "6 ", "2.000000", "network", " - ", "80 > 40000")
 	require.NotContains(t, lines[4], "|")
@@ -105,7 +104,11 @@ func TestConnection(t *testing.T) {
 	requireWords(t, lines[6], "8 ", "peer h2", "closing")
 	require.Equal(t, "------ 1 expired", lines[7])
 	requireWords(t, lines[8], "9 ", "3600.000000", "stack", " - ", "| unknown flow")
-	require.Equal(t, []string{"", "9 frames", "       1 drop", "       2 network", "       4 peer", "       1 stack", "       1 dropped: short"}, lines[len(lines)-7:])
+	totals := []string{
+		"", "9 frames", "       1 drop", "       1 network", "       5 peer", "       1 stack", "       1 dropped: short",
+		"       1 skipped: not IP, such as ARP",
+	}
+	require.Equal(t, totals, lines[len(lines)-len(totals):])
 }
 
 func TestClockFollowsTheCapture(t *testing.T) {
@@ -127,7 +130,7 @@ func TestFragments(t *testing.T) {
 	requireWords(t, lines[1], "+", "peer h3")
 }
 
-func TestPoliciesAndGSO(t *testing.T) {
+func TestPolicies(t *testing.T) {
 	syn := pcap(t, layers.LinkTypeIPv4, frame{0, tcp(dprtest.SYN, 1, 0)})
 	for _, tt := range []struct {
 		args []string
@@ -138,21 +141,12 @@ func TestPoliciesAndGSO(t *testing.T) {
 	} {
 		requireWords(t, runReplay(t, append(tt.args, syn)...)[0], "1 ", tt.want)
 	}
-	big := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{0, tcp(dprtest.ACK, 2, 20000)})
-	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "network", "MTU 1456")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "peer h2")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "network", "MTU 1456")
 }
 
-func TestPcapng(t *testing.T) {
-	name, syn := filepath.Join(t.TempDir(), "test.pcapng"), tcp(dprtest.SYN, 1, 0)
-	var file bytes.Buffer
-	w, err := pcapgo.NewNgWriter(&file, layers.LinkTypeRaw)
-	require.NoError(t, err)
-	require.NoError(t, w.WritePacket(gopacket.CaptureInfo{Timestamp: began, CaptureLength: len(syn), Length: len(syn)}, syn))
-	require.NoError(t, w.Flush())
-	require.NoError(t, os.WriteFile(name, file.Bytes(), 0o600))
-	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[0], "1 ", "peer h2")
+func TestADatagramThatIsTooBig(t *testing.T) {
+	big := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: make([]byte, 1460), DF: true})
+	lines := runReplay(t, "-policy", "send-to h2", pcap(t, layers.LinkTypeRaw, frame{0, big}))
+	requireWords(t, lines[0], "network", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1456")
 }
 
 func TestWrongArguments(t *testing.T) {
@@ -169,7 +163,6 @@ func TestWrongArguments(t *testing.T) {
 		"nor \"self\"":                    append([]string{"-peer", "self"}, append(service, "x")...),
 		"names must be unique":            {"-peer", "h2", "-peer", "h2"},
 		"neither empty":                   {"-peer", ""},
-		"-gso -1: must be between":        append([]string{"-gso", "-1"}, append(service, "x")...),
 	} {
 		var out, problems strings.Builder
 		require.Equal(t, 2, run(args, &out, &problems), want)
@@ -185,11 +178,11 @@ func TestWhatCannotBeRead(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(cut, whole[:len(whole)-1], 0o600))
 	for want, args := range map[string][]string{
-		"no such file":            {"nowhere.pcap"},
-		"too short for a capture": {empty},
-		"unexpected EOF":          {cut},
-		"link type":               {pcap(t, layers.LinkTypeFDDI, frame{0, make([]byte, 60)})},
-		"MTU is 10":               {"-mtu", "10", cut},
+		"no such file":             {"nowhere.pcap"},
+		"neither a pcap nor":       {empty},
+		"in the middle of a frame": {cut},
+		"link type":                {pcap(t, layers.LinkTypeFDDI, frame{0, make([]byte, 60)})},
+		"MTU is 10":                {"-mtu", "10", cut},
 	} {
 		var out, problems strings.Builder
 		args = append([]string{"-service", "web=tcp:80@198.51.100.1"}, args...)

@@ -262,7 +262,7 @@ func sum(b []byte) uint16 {
 }
 
 // Describe describes a packet in one line: addresses and ports, protocol, other important
-// fields, and the number of bytes.
+// fields, and the number of bytes. The line has none of the payload, and only printable characters.
 func Describe(pkt []byte) string {
 	decoded := gopacket.NewPacket(pkt, firstLayer(pkt), gopacket.NoCopy)
 	if ip := decoded.NetworkLayer(); ip == nil || len(ip.LayerContents()) == 0 {
@@ -272,6 +272,9 @@ func Describe(pkt []byte) string {
 	for _, layer := range decoded.Layers() {
 		if w := describeLayer(layer); w != "" {
 			words = append(words, w)
+		}
+		if layer == decoded.TransportLayer() && len(layer.LayerPayload()) > 0 {
+			break // gopacket guesses a protocol from the port, and its errors quote the payload.
 		}
 	}
 	return fmt.Sprintf("%s, %d bytes", strings.Join(words, ", "), len(pkt))
@@ -302,7 +305,7 @@ func describeLayer(layer gopacket.Layer) string {
 	case *layers.ICMPv6:
 		return fmt.Sprintf("ICMPv6 %v", l.TypeCode)
 	case *gopacket.DecodeFailure:
-		return "cannot decode: " + l.Error().Error()
+		return fmt.Sprintf("cannot decode: %+q", l.Error())
 	}
 	return ""
 }
