@@ -3,7 +3,7 @@
 //
 //	n, err := node.Start(node.Config{Keys: []string{secret}, Services: []node.Service{{Name: "web", Port: 80}}})
 //	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
-//	go server.Serve(ln)
+//	go n.Serve(ln, func(group net.Listener) { ... }) // runs a server on group
 //	...
 //	err = n.Shutdown(ctx)
 //

@@ -23,8 +23,6 @@ import (
 //
 // Serve closes ln, and returns when ln has failed and all calls of serve have returned. The error is nil if ln was
 // closed, as by Shutdown. If serve returns or closes its listener too early, Serve fails.
-//
-// Serve is experimental: it may change in any release.
 func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	if ln == nil || serve == nil {
 		return errors.New("node: Serve needs a listener and a function, but one is nil")

@@ -13,6 +13,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"net"
 	"net/http"
 	"os"
 	"os/signal"
@@ -37,16 +38,19 @@ func main() {
 		log.Fatal(err)
 	}
 	name, _ := os.Hostname()
-	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
-	})}
-	go server.Serve(ln)
+	})
+	go n.Serve(ln, func(group net.Listener) { // one group for each host that clients have dialled
+		server := &http.Server{Handler: handler}
+		server.Serve(group) // returns when that host stops, or this one
+		server.Shutdown(context.Background())
+	})
 
 	stop := make(chan os.Signal, 1)
 	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
 	<-stop
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	server.SetKeepAlivesEnabled(false)
 	n.Shutdown(ctx) // new connections go to the peers; open ones may finish
 }

@@ -3,12 +3,16 @@
 package main
 
 import (
+	"bufio"
+	"errors"
 	"io"
+	"net"
 	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
 	"regexp"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -25,6 +29,12 @@ const childVariable = "CAROM_WEBSERVER_CHILD"
 // plainChild, as that name, leaves the program on this host.
 const plainChild = "-"
 
+// noPinsVariable leaves the program no BPF file system. Its redirected connections then end with it, as in user space.
+const noPinsVariable = "CAROM_WEBSERVER_NO_PINS"
+
+// hide covers a folder with an empty one.
+func hide(folder string) error { return syscall.Mount("none", folder, "tmpfs", syscall.MS_RDONLY, "") }
+
 func TestMain(m *testing.M) {
 	if os.Getenv(childVariable) == plainChild {
 		main()
@@ -34,7 +44,11 @@ func TestMain(m *testing.M) {
 		if err := syscall.Sethostname([]byte(name)); err != nil { // in its own UTS namespace
 			panic(err)
 		}
-		if err := lab.MountBPF("/sys/fs/bpf"); err != nil { // and its own mounts
+		mount := lab.MountBPF // and among its own mounts
+		if os.Getenv(noPinsVariable) != "" {
+			mount = hide
+		}
+		if err := mount("/sys/fs/bpf"); err != nil {
 			panic(err)
 		}
 		main()
@@ -52,13 +66,7 @@ const (
 // Two web servers share the requests that clients send to one of them. When one is stopped, no
 // request fails, and the other serves all of them.
 func TestTwoServersShareRequests(t *testing.T) {
-	l := lab.NewForTest(t)
-	add := func(name, addr string) *lab.Host {
-		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
-		require.NoError(t, err)
-		return h
-	}
-	client, a, b := add("client", "10.0.0.101/24"), add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24")
+	client, a, b := addHosts(t)
 	first, second := start(t, a, client), start(t, b, client)
 	for _, h := range []*lab.Host{a, b} {
 		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, poll, "the program serves")
@@ -83,6 +91,50 @@ func TestTwoServersShareRequests(t *testing.T) {
 		default:
 		}
 	}
+}
+
+// When a host stops, its peer's server closes the connections that were dialled there. A reset would fail requests.
+func TestAStopEndsRedirectedConnectionsGracefully(t *testing.T) {
+	t.Setenv(noPinsVariable, "1")
+	logtest.Expect(t, "/sys/fs/bpf")
+	client, a, b := addHosts(t)
+	first := start(t, a, client)
+	start(t, b, client)
+	require.Eventually(t, func() bool { return listens(t, client, a) }, waitLimit, poll, "the program serves")
+
+	var redirected net.Conn
+	for deadline := time.Now().Add(waitLimit); redirected == nil; time.Sleep(poll) {
+		require.True(t, time.Now().Before(deadline), "a redirects nothing")
+		c, err := client.DialContext(t.Context(), "tcp", a.Addr4().String()+":80")
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
+		_, err = io.WriteString(c, "GET / HTTP/1.1\r\nHost: site\r\n\r\n")
+		require.NoError(t, err)
+		response, err := http.ReadResponse(bufio.NewReader(c), nil)
+		require.NoError(t, err)
+		body, err := io.ReadAll(response.Body)
+		require.NoError(t, errors.Join(err, response.Body.Close()))
+		if strings.HasSuffix(string(body), "b answers\n") {
+			redirected = c
+		}
+	}
+
+	require.NoError(t, first.Signal(syscall.SIGTERM))
+	_, err := redirected.Read(make([]byte, 1))
+	require.Equal(t, io.EOF, err)
+	require.NoError(t, redirected.Close())
+	require.NoError(t, first.Wait())
+}
+
+func addHosts(t *testing.T) (client, a, b *lab.Host) {
+	l := lab.NewForTest(t)
+	add := func(name, addr string) *lab.Host {
+		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
+		require.NoError(t, err)
+		return h
+	}
+	return add("client", "10.0.0.101/24"), add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24")
 }
 
 // start runs the program on a host until the test ends.
