@@ -17,37 +17,65 @@ import (
 // notPromised is in the first sentence of the comment of each public name that serves only this module.
 const notPromised = "(not promised)"
 
+// experimental is in the comment of each name or package that programs may use, although it may change.
+const experimental = "is experimental"
+
 // A reader of go doc does not see the name of a file, so each name in a file door.go says that it is not promised.
 // The members of such a type would bury the library, so go doc must not show them at all.
 // All other names are promised. Their signatures must name nothing that may change: no internal package, and no name
-// that is not promised.
+// that is not promised. With -v, the test prints how many names each package promises.
 func TestGoDocShowsWhatIsPromised(t *testing.T) {
 	public := patterns{"./dpr/...", "./lb/...", "./loadinfo/..."}
-	var names []publicName
+	byPackage := make(map[string][]publicName)
+	isExperimental := make(map[string]bool) // by package
 	eachNamedFile(t, parser.ParseComments, func(pkg, name string, f *ast.File) {
 		if public.match(pkg) && !slices.Contains(strings.Split(pkg, "/"), "internal") {
-			names = append(names, publicNames(name, f)...)
+			byPackage[pkg] = append(byPackage[pkg], publicNames(name, f)...)
+			isExperimental[pkg] = isExperimental[pkg] || saysExperimental(f.Doc)
 		}
 	})
-	report(t, checkPromises(names))
+	report(t, checkPromises(slices.Concat(slices.Collect(maps.Values(byPackage))...)))
 
-	all := make(map[string]bool) // some are there once per platform
-	for _, n := range names {
-		all[n.id] = n.isMarked
+	for _, pkg := range slices.Sorted(maps.Keys(byPackage)) {
+		promised, all := countPromised(byPackage[pkg])
+		if isExperimental[pkg] {
+			promised = 0
+		}
+		t.Logf("%s promises %d of %d names", pkg, promised, all)
 	}
-	marked := maps.Clone(all)
-	maps.DeleteFunc(marked, func(_ string, isMarked bool) bool { return !isMarked })
-	t.Logf("%d of %d public names are not promised", len(marked), len(all))
+}
+
+// saysExperimental reports whether a comment calls its subject experimental, and not only a part of its behaviour.
+func saysExperimental(comment *ast.CommentGroup) bool {
+	text := strings.Join(strings.Fields(comment.Text()), " ")
+	subject, _, _ := strings.Cut(text, " ")
+	return strings.Contains(text, "It "+experimental) || strings.Contains(text, subject+" "+experimental)
+}
+
+// countPromised counts the names of one package. Some are in the list once for each platform.
+func countPromised(names []publicName) (promised, all int) {
+	mayChange := make(map[string]bool)
+	for _, n := range names {
+		mayChange[n.id] = mayChange[n.id] || n.isMarked || n.isExperimental
+	}
+	isPromised := make(map[string]bool)
+	for _, n := range names {
+		if !mayChange[n.id] && !mayChange[n.owner] {
+			isPromised[n.id] = true
+		}
+	}
+	return len(isPromised), len(mayChange)
 }
 
 // A publicName is a type, function, method, field, constant or variable that go doc shows.
 type publicName struct {
-	id       string // such as "dpr.Engine.Flows"
-	owner    string // the id of the type of a method or field
-	isInDoor bool
-	isMarked bool     // its comment says that it is not promised
-	mentions []string // the ids that its signature names
-	internal []string // those of them that are in internal packages
+	id             string // such as "dpr.Engine.Flows"
+	owner          string // the id of the type of a method or field
+	isInDoor       bool
+	isMarked       bool // its comment says that it is not promised
+	isExperimental bool
+	mentions       []string // the ids that its signature names
+	internal       []string // those of them that are in internal packages
 }
 
 const mustHide = " must be hidden: declare it on an unexported type, of which the exported one is an alias"
@@ -170,6 +198,7 @@ func (c *nameCollector) add(owner string, name *ast.Ident, comment *ast.CommentG
 	}
 	firstSentence := new(doc.Package).Synopsis(comment.Text())
 	n := publicName{id: c.pkg + "." + name.Name, isInDoor: c.isDoor, isMarked: strings.Contains(firstSentence, notPromised)}
+	n.isExperimental = saysExperimental(comment)
 	if owner != "" {
 		n.owner = c.pkg + "." + owner
 		n.id = n.owner + "." + name.Name
