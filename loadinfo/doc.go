@@ -21,6 +21,8 @@
 // Half a second is long in a busy cluster. So while a policy asks for fresh counts, as policies.LeastConnections
 // does, about eight peers also send a notice whenever their count changes. An idle cluster sends no notices.
 //
+// Hosts must reach each other on UDP port 6082 for reports, and on UDP port 6083 for notices; see Config.Port.
+//
 // # Which hosts get connections
 //
 // A host is absent from snapshots until its first report; it is never assumed to be idle. It gets connections once it

@@ -3,6 +3,8 @@
 // and CAP_NET_RAW, and no set-up. If it is killed, the host serves its own clients. If it stalls, redirected connections
 // pause. A peer behind a gateway gets no connections; docs/EMBEDDING.md shows how to add the tunnel.
 //
+// Hosts must reach each other on UDP ports 6082 and 6083, and on TCP port 6082. The guide has a whole firewall.
+//
 // Give each host the same key (openssl rand -hex 32), some hosts to begin with, and its own addresses:
 //
 //	CAROM_KEY=... router 10.0.0.1,10.0.0.2 10.0.0.3 2001:db8::3
@@ -67,7 +69,7 @@ func main() {
 
 	// A host whose server is down has the fewest connections, so it must tell its peers to send it none.
 	go func() {
-		for check := health.TCP(netip.AddrPortFrom(addrs[0], 80).String()); ; time.Sleep(time.Second) {
+		for check := health.TCP(netip.AddrPortFrom(addrs[0], 80).String()); ; time.Sleep(250 * time.Millisecond) {
 			_ = cluster.SetHealthy("web", check(ctx) == nil) // It fails only for an unknown service.
 		}
 	}()
@@ -79,7 +81,7 @@ func main() {
 		log.Fatalf("TUN: %v: it needs CAP_NET_ADMIN and /dev/net/tun (Docker: --cap-add=NET_ADMIN --device=/dev/net/tun)", err)
 	}
 	stack := must(capture.Open(capture.Config{TUN: must(tun.Adopt(w, nil)), Name: w.Name(), Services: services}))
-	log.Print("sharing the connections to port 80 with the peers, by least connections")
+	log.Printf("sharing the connections to port 80 with the peers, by least connections, through %s", w.Name())
 	router := dpr.Router{Engine: engine, Stack: stack, Network: network}
 	if err = router.Run(ctx); err != nil {
 		log.Fatal(err)

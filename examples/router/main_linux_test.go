@@ -83,13 +83,26 @@ func TestThreeHosts(t *testing.T) {
 	}
 }
 
-// start runs a server and the program on a host until the test ends. The server greets with the host's name and the
-// client's address, and then echoes.
+// start runs a server and the program on a host until the test ends.
 func start(t *testing.T, h *lab.Host) *lab.Process {
+	startServer(t, h)
+	return startRouter(t, h)
+}
+
+// startServer runs a server that greets with the host's name and the client's address, and then echoes. It returns a
+// function that closes its listeners.
+func startServer(t *testing.T, h *lab.Host) (stop func()) {
+	var listeners []net.Listener
+	stop = func() {
+		for _, ln := range listeners {
+			ln.Close()
+		}
+	}
+	t.Cleanup(stop)
 	for _, network := range []string{"tcp4", "tcp6"} {
 		ln, err := h.Listen(network, ":80")
 		require.NoError(t, err)
-		t.Cleanup(func() { ln.Close() })
+		listeners = append(listeners, ln)
 		go func() {
 			for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
 				go func() {
@@ -100,7 +113,7 @@ func start(t *testing.T, h *lab.Host) *lab.Process {
 			}
 		}()
 	}
-	return startRouter(t, h)
+	return stop
 }
 
 func startRouter(t *testing.T, h *lab.Host) *lab.Process {
@@ -171,8 +184,9 @@ func prefixes(network, host int) []netip.Prefix {
 	}
 }
 
+// addHost adds the host with a number. It has the same MAC address each time, as a machine has after a reboot.
 func addHost(t *testing.T, l *lab.Lab, name string, n int) *lab.Host {
-	h, err := l.AddHost(name, prefixes(0, n)...)
+	h, err := l.AddHostWithPorts(name, lab.Port{Addrs: prefixes(0, n), MAC: net.HardwareAddr{2, 0, 0, 0, 0, byte(n)}})
 	require.NoError(t, err)
 	return h
 }

@@ -1,0 +1,201 @@
+package main
+
+// These tests are the rows of the table in docs/EMBEDDING.md that says what a bare engine does. Each has both versions of IP.
+
+import (
+	"errors"
+	"net/netip"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func frontendsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
+
+// redirectToB returns a connection to each frontend of a host that the host b serves.
+func redirectToB(t *testing.T, client, entry *lab.Host) (redirected []*connection) {
+	t.Helper()
+	for _, frontend := range frontendsOf(entry) {
+		redirected = append(redirected, dialUntil(t, client, frontend, "b"))
+	}
+	return redirected
+}
+
+// readGuidesFirewall returns the ruleset that the guide gives for this program.
+func readGuidesFirewall(t *testing.T) string {
+	guide, err := os.ReadFile("../../docs/EMBEDDING.md")
+	require.NoError(t, err)
+	ruleset := regexp.MustCompile(`(?ms)^table inet filter \{$.*?^\}$`).Find(guide)
+	require.NotNil(t, ruleset, "the guide has no ruleset")
+	return string(ruleset) + "\n"
+}
+
+func runNFT(t *testing.T, h *lab.Host, commands string) string {
+	cmd := exec.Command(skip.Without(t, "nft"), "-f", "-")
+	cmd.Stdin = strings.NewReader(commands)
+	output, err := h.Run(cmd)
+	require.NoError(t, err, output)
+	return output
+}
+
+// countNotices counts the notices that have passed the firewall, since its chain comes later.
+const countNotices = `table inet test { chain input { type filter hook input priority filter + 1; udp dport 6083 counter; }; }`
+
+func TestBehindTheGuidesFirewall(t *testing.T) {
+	t.Parallel()
+	l := lab.NewForTest(t)
+	client := addHost(t, l, "client", 101)
+	a := addHost(t, l, "a", 1)
+	hosts := []*lab.Host{a, addHost(t, l, "b", 2)}
+	var routers []*lab.Process
+	for _, h := range hosts {
+		runNFT(t, h, readGuidesFirewall(t)+countNotices)
+		routers = append(routers, start(t, h))
+	}
+	for _, c := range redirectToB(t, client, a) {
+		c.transfer(t)
+	}
+
+	const connections = 60
+	served := make(map[string]int)
+	for i := range connections {
+		served[dial(t, client, frontendsOf(a)[i%2]).host]++
+	}
+	require.InDelta(t, connections/2, served["b"], connections/4, "least connections: %v", served)
+	for i, h := range hosts {
+		require.Regexp(t, `counter packets [1-9]`, runNFT(t, h, "list table inet test"), "%s gets notices", h.Name())
+		require.NotRegexp(t, "WARN|ERROR|dpr:", routers[i].Output())
+	}
+}
+
+func TestAPeersServerStops(t *testing.T) {
+	t.Parallel()
+	l := lab.NewForTest(t)
+	client := addHost(t, l, "client", 101)
+	a := addHost(t, l, "a", 1)
+	b := addHost(t, l, "b", 2)
+	start(t, a)
+	stopServer := startServer(t, b)
+	startRouter(t, b)
+	redirected := redirectToB(t, client, a)
+
+	// Until b has noticed, its refusals reach the clients. These connections stay open, so b looks ever more attractive.
+	stopServer()
+	deadline := time.Now().Add(waitLimit)
+	for inARow := 0; inARow < 40; {
+		require.True(t, time.Now().Before(deadline), "clients are still refused")
+		c, err := client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(frontendsOf(a)[inARow%2], 80).String())
+		if errors.Is(err, syscall.ECONNREFUSED) {
+			inARow = 0
+			time.Sleep(50 * time.Millisecond)
+			continue
+		}
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		inARow++
+	}
+	for _, c := range redirected {
+		c.transfer(t)
+	}
+	dialUntil(t, client, a.Addr4(), "a")
+
+	startServer(t, b)
+	redirectToB(t, client, a)
+}
+
+// requireReset sends a byte, and requires a reset in return.
+func (c *connection) requireReset(t *testing.T) {
+	t.Helper()
+	require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
+	_, err := c.Write([]byte{0})
+	if err == nil {
+		_, err = c.Read(make([]byte, 1))
+	}
+	require.ErrorIs(t, err, syscall.ECONNRESET)
+}
+
+func TestAPeerDiesAndReturns(t *testing.T) {
+	for name, isQuick := range map[string]bool{"at once": true, "after it was given up": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := lab.NewForTest(t)
+			client := addHost(t, l, "client", 101)
+			a := addHost(t, l, "a", 1)
+			b := addHost(t, l, "b", 2)
+			start(t, a)
+			start(t, b)
+			orphans := redirectToB(t, client, a)
+			local := dialUntil(t, client, a.Addr4(), "a")
+
+			require.NoError(t, l.PowerOff(b))
+			died := time.Now()
+			for i := range 20 {
+				require.Equal(t, "a", dial(t, client, frontendsOf(a)[i%2]).host, "no new client fails")
+			}
+			local.transfer(t)
+
+			if isQuick {
+				start(t, addHost(t, l, "b", 2))
+			} else {
+				time.Sleep(time.Until(died.Add(28 * time.Second)))
+			}
+			for _, c := range orphans {
+				c.requireReset(t)
+			}
+			if !isQuick {
+				start(t, addHost(t, l, "b", 2))
+			}
+			for _, c := range redirectToB(t, client, a) {
+				c.transfer(t)
+			}
+		})
+	}
+}
+
+// The client's packets pass two gateways: client, outer gateway, middle, inner gateway, the hosts' Ethernet.
+func TestTransfersOverOtherMTUs(t *testing.T) {
+	for name, mtu := range map[string]struct{ client, middle, hosts int }{
+		// The ICMP errors about the replies go to the entry host, which must pass them on.
+		"narrow path to the client": {client: 1500, middle: 1300, hosts: 1500},
+		"narrow Ethernet":           {client: 1500, middle: 1500, hosts: 1400},
+		"jumbo frames":              {client: 9000, middle: 9000, hosts: 9000},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := lab.NewForTest(t)
+			atHosts := func(n int) lab.Port { return lab.Port{MTU: mtu.hosts, Addrs: prefixes(0, n)} }
+			inMiddle := func(n int) lab.Port { return lab.Port{Segment: "middle", MTU: mtu.middle, Addrs: prefixes(1, n)} }
+			atClient := func(n int) lab.Port { return lab.Port{Segment: "client", MTU: mtu.client, Addrs: prefixes(2, n)} }
+			add := func(name string, gateway lab.Port, ports ...lab.Port) *lab.Host {
+				addTo := l.AddHostWithPorts
+				if len(ports) > 1 {
+					addTo = l.AddRouter
+				}
+				h, err := addTo(name, ports...)
+				require.NoError(t, err)
+				require.NoError(t, h.AddDefaultRoutes(gateway))
+				return h
+			}
+			add("inner", inMiddle(2), atHosts(254), inMiddle(1))
+			add("outer", inMiddle(1), atClient(254), inMiddle(2))
+			client := add("client", atClient(254), atClient(101))
+			a := add("a", atHosts(254), atHosts(1))
+			start(t, a)
+			start(t, add("b", atHosts(254), atHosts(2)))
+
+			for _, frontend := range frontendsOf(a) {
+				dialUntil(t, client, frontend, "b").transfer(t)
+				dialUntil(t, client, frontend, "a").transfer(t)
+			}
+		})
+	}
+}
