@@ -116,7 +116,11 @@ func (r *replay) printChart(out io.Writer) {
 	top := math.SmallestNonzeroFloat32
 	columns := len(r.means) - from
 	for i := from; i < len(r.means); i++ {
-		top = max(top, r.forecasts[i].Band95[1], r.means[i])
+		for _, value := range []float64{r.forecasts[i].Band95[1], r.means[i]} {
+			if !math.IsNaN(value) { // a gap in the data
+				top = max(top, value)
+			}
+		}
 	}
 	picture := make([][]byte, rows)
 	for i := range picture {

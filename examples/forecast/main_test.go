@@ -6,6 +6,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -47,6 +48,21 @@ func TestOwnFile(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(out.String()), &r))
 	require.Positive(t, r.MAE.GP)
 	require.Greater(t, r.Inside.In95, 0.75)
+}
+
+func TestGapInTheLastDaysIsDrawn(t *testing.T) {
+	skip.Long(t, "it learns from a file for a second")
+	days, _, _ := strings.Cut(string(nasa), "1995-07-17")
+	isInGap := func(line string) bool {
+		return strings.HasPrefix(line, "1995-07-15T1") || strings.HasPrefix(line, "1995-07-15 1")
+	}
+	withGap := strings.Join(slices.DeleteFunc(strings.SplitAfter(days, "\n"), isInGap), "")
+	require.Less(t, len(withGap), len(days))
+	file := filepath.Join(t.TempDir(), "load.csv")
+	require.NoError(t, os.WriteFile(file, []byte(withGap), 0o600))
+	var out strings.Builder
+	require.NoError(t, run(t.Context(), file, "", false, &out))
+	require.Contains(t, out.String(), "o what happened")
 }
 
 // The line comes before the learning, which an ended context cuts short. JSON stays alone.

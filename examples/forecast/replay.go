@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -70,8 +71,13 @@ func (r *replay) run(ctx context.Context, progress io.Writer) error {
 	fmt.Fprintf(progress, "It learns once a week, %d times in all, which takes some seconds.\n\n", len(weeks))
 	errs := make([]error, len(weeks))
 	var all sync.WaitGroup
+	running := make(chan struct{}, runtime.GOMAXPROCS(0)) // Each model takes much memory.
 	for i, days := range weeks {
-		all.Go(func() { errs[i] = r.forecastWeek(ctx, days) })
+		running <- struct{}{}
+		all.Go(func() {
+			errs[i] = r.forecastWeek(ctx, days)
+			<-running
+		})
 	}
 	all.Wait()
 	return cmp.Or(errs...)
