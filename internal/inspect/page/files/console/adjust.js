@@ -51,12 +51,18 @@ export function screen() {
   return {title: 'My way', items: [
     {name: 'Input', note: inputs[settings.input]?.name, press: () => open(() => ({title: 'How do you want to work?', items: choices()}))},
     ...speed ? [{name: 'Speed', note: seconds(settings[speed[0]]), press: () => open(() => amount(...speed, seconds, 1.2, 'Faster', 'Slower'))}] : [],
-    ...usesCamera() ? [{name: 'Movement', note: 'How far you lean', press: () => open(() => amount('range', 'Your head moves by', v => plural(Math.round(v), 'pixel'), 1.25, 'Smaller', 'Larger'))}] : [],
+    ...usesCamera() ? [{name: 'Movement', note: 'How far you lean', press: () => open(changeMovement)}] : [],
     {name: 'Tiles', note: settings.size, press: () => open(() => ({title: 'How large?', text: settings.size, items: ['large', 'medium', 'small'].map(size => ({name: size, press() { saveSettings({size}); again() }}))}))},
     {name: 'Tasks', note: 'Which, in what order', press: () => open(arrange)},
     {name: 'Try it', note: 'Half a minute', press: () => open(practise)},
     {name: 'Start over', note: 'Forget all this', press: () => open(startOver)},
   ]}
+}
+
+// changeMovement asks first, since a user who cannot make a larger movement could not press the tile that sets it back.
+function changeMovement() {
+  const movement = () => amount('range', 'Your head moves by', v => plural(Math.round(v), 'pixel'), 1.25, 'Smaller', 'Larger')
+  return confirmation('Change the movement?', 'If it is too large, you reach no tile.', {name: 'Yes, change', press: () => replace(movement)})
 }
 
 // amount makes a setting smaller or larger, step by step.
