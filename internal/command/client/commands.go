@@ -264,6 +264,7 @@ func drainCommand() *cobra.Command {
 still dial there, unless the client is direct, as the cluster's own hosts are without balance_peers.
 Its open connections continue. The clients that persistence has bound to it keep coming, too, unless you give --force.
 It stays drained until undrain, also if its router restarts. If the host cannot save that, the command fails.
+A reboot ends the drain.
 A program that embeds the router forgets the drain when it exits.`,
 	}
 	connect := clientFlag(cmd)
@@ -283,11 +284,13 @@ A program that embeds the router forgets the drain when it exits.`,
 			return err
 		}
 		out := sanitizer{cmd.OutOrStdout()}
-		if !*keep {
+		isBalanced := func(s inspect.ServiceCounts) bool { return !s.IsDryRun }
+		redirects := !*keep && slices.ContainsFunc(slices.Collect(maps.Values(h.Services)), isBalanced)
+		if redirects {
 			remindOfDirect(out, &h)
 		}
 		patience := drainTime
-		if persistence := longestPersistence(&h); persistence > 0 && !*force && !*keep {
+		if persistence := longestPersistence(&h); persistence > 0 && redirects && !*force {
 			patience += persistence
 			fmt.Fprintf(out, "The clients that are bound to %s stay there until they have been away for somewhat more than %v. "+
 				"A pool of connections or a busy NAT never leaves: \"carom drain %[1]s --force\" moves them all.\n", host, persistence)
