@@ -171,6 +171,18 @@ func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, foun
 	return pl.chooseSubstitute(j, host, tried)
 }
 
+// recallPurpose returns the purpose of a flow that was placed at a peer, and whose handshake has lost its slot since. On
+// a busy host that often happens before the client repeats its SYN.
+func (pl placer) recallPurpose(j *job, peer PeerID) purpose {
+	if !pl.balancer.bindsClients() || pl.balancer.IgnoresTemplates {
+		return purpose{}
+	}
+	slot := pl.lockTemplate(j)
+	defer slot.Unlock()
+	host := pl.findCandidate(peer)
+	return purpose{bindsClient: true, hasSession: slot.isProven() && host != nil && host.Hash == slot.host()}
+}
+
 // mustSeeHandshake reports whether a flow's client is to be bound to a host by a handshake that the engine supervises.
 func (pl placer) mustSeeHandshake(j *job, peer PeerID) bool {
 	host := pl.findCandidate(peer)

@@ -488,20 +488,28 @@ func TestLeavingHostTakesNoClientFromItsPeers(t *testing.T) {
 func TestBoundClientWaitsForASilentHost(t *testing.T) {
 	for name, tt := range map[string]struct {
 		isBound  bool
+		isBusy   bool   // other SYNs take the slot of the client's handshake
 		state    string // of h2, from the second repetition on
 		leavesAt int    // the repetition after which another host gets the SYN; 0 for none
 	}{
 		"a new client":              {leavesAt: 1},
+		"the entry host is busy":    {isBound: true, state: "awaited", isBusy: true},
 		"the router is away":        {isBound: true, state: "awaited"},
 		"the host is gone":          {isBound: true, state: "unreachable", leavesAt: 2},
 		"the host seems to be well": {isBound: true, leavesAt: 4},
 	} {
-		v := &persistentClient{newFixture(t, small), client, vip}
+		v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 1 << 15}), client, vip}
 		v.setStates(nil)
 		if tt.isBound {
 			v.bindTo("h2")
 		}
 		require.Equal(t, "h2", v.dial())
+		if tt.isBusy {
+			for port := range uint16(30000) {
+				other := netip.AddrPortFrom(client.Addr().Next(), port)
+				v.fromNetwork(dprtest.TCP(other, v.to, dprtest.Options{Flags: syn}))
+			}
+		}
 		leftAt := 0
 		for repetition := 1; repetition <= 6 && leftAt == 0; repetition++ {
 			v.advance(time.Second)
