@@ -204,7 +204,8 @@ type Snapshot struct {
 	// An engine sets it in the snapshots that it passes to policies.
 	Taken time.Duration
 	// Excluded (not promised) says in words, by ID, why hosts are not eligible. Package dpr/node sets it, to explain
-	// a choice to people. It may be nil.
+	// a choice to people. Catching up in policies.LeastConnections reads it, too: a host that is no longer listed has
+	// returned. So a wrapper that copies a snapshot must leave it as it is. It may be nil.
 	Excluded map[string]string
 	// Watch keeps the hosts' Notices up to date, and is nil if they have none. A picker that reads them calls
 	// it before each choice. Peers push their counts only while it is being called, so other policies and

@@ -18,7 +18,7 @@ import (
 //
 //   - The reported share. If a host does not report a resource, the average of the others counts.
 //   - Demand for each of the host's connections. This alone counts for a resource that nobody measures.
-//   - The host's usual share in the last minute, plus Demand for each connection beyond its usual ones.
+//   - What the host has used in the last minute apart from its connections, plus Demand for each connection.
 //     So a crowd counts before the measurements show it. This needs [lb.Snapshot.Memory].
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
@@ -168,11 +168,10 @@ func (p ResourceLoad) limitRoom(room []float64, s *lb.Snapshot, resource resourc
 			used = average
 		}
 		if p.knowsDemand() {
-			conns := float64(h.Conns)
 			usual := usualUses[h.ID]
-			// What other programs have freed is free at once, however much is usual.
-			expected := min(usual.share, used) + (conns-usual.conns)*demandHere
-			used = max(used, conns*demandHere, expected)
+			base := usual.share - usual.conns*demandHere // what is usually used apart from the connections
+			base = max(min(base, used), 0)               // What other programs have freed is free at once.
+			used = max(used, base+float64(h.Conns)*demandHere)
 		}
 		free := 1 - used - float64(p.Headroom)
 		room[i] = min(room[i], free/demandHere)

@@ -208,6 +208,7 @@ func TestResourceAdmission(t *testing.T) {
 func TestAdmissionOfACrowd(t *testing.T) {
 	for name, tt := range map[string]struct {
 		others     float64 // what other programs use
+		dropped    uint32  // the usual connections, which a reload has just ended
 		isMeasured bool
 		lag        time.Duration
 		fit        float64
@@ -215,6 +216,7 @@ func TestAdmissionOfACrowd(t *testing.T) {
 		"nobody measures it":         {fit: 100},
 		"the measurement lags":       {isMeasured: true, lag: 5 * time.Second, fit: 100},
 		"other programs use half":    {isMeasured: true, lag: 5 * time.Second, others: 0.5, fit: 50},
+		"after a reload":             {isMeasured: true, lag: 5 * time.Second, others: 0.5, dropped: 49, fit: 50},
 		"no connection counts twice": {isMeasured: true, others: 0.5, fit: 50},
 	} {
 		for hostName, flags := range map[string]lb.Flags{"this host": lb.Local, "a peer": 0} {
@@ -222,6 +224,11 @@ func TestAdmissionOfACrowd(t *testing.T) {
 				const period = 500 * time.Millisecond
 				policy := ResourceLoad{Demand: lb.Resources{Memory: 0.01}, WhenFull: lb.Refuse}
 				s := lb.Snapshot{Memory: new(sync.Map)}
+				if tt.dropped > 0 {
+					usual := lb.Resources{Memory: float32(tt.others) + 0.01*float32(tt.dropped)}
+					s.Hosts = []lb.Host{{ID: "h", Weight: 1, Conns: tt.dropped, Load: usual}}
+					policy.Build(&s)
+				}
 				admitted := newGauge()
 				measured := tt.others
 				for range 20 {
