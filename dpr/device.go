@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -8,7 +9,9 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/gso"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // A Device carries packets between the engine's host and something else: the
@@ -67,7 +70,8 @@ type Link interface {
 // *os.File of a TUN opened with IFF_NO_PI, one end of a packet pipe.
 //
 // Such a carrier knows no offloads. So the Device completes partial checksums, and writes a GSO packet segment by
-// segment. It drops a packet whose GSO does not fit its headers. It makes one Write at a time.
+// segment. It drops a packet whose [GSO] does not fit its headers, and Write does not count that one as sent. It makes
+// one Write at a time.
 //
 // The carrier's Close must unblock a pending Read, or Router.Run cannot end.
 func FromReadWriter(rw io.ReadWriteCloser) Device { return &readWriter{rw: rw} }
@@ -92,26 +96,50 @@ func (d *readWriter) Read(pkts []Packet) (int, error) {
 	return 1, nil
 }
 
-func (d *readWriter) Write(pkts []Packet) (int, error) {
+func (d *readWriter) Write(pkts []Packet) (sent int, err error) {
 	d.writing.Lock()
 	defer d.writing.Unlock()
 	for i := range pkts {
-		if err := d.writeSegments(pkts[i].Bytes(), pkts[i].GSO); err != nil {
-			return i, closedError(&d.closed, err)
+		var split gso.Splitter
+		if !split.Start(pkts[i].Bytes(), prepareOffloads(&pkts[i])) {
+			continue
 		}
+		if err := d.writeSegments(&pkts[i], &split); err != nil {
+			return sent, closedError(&d.closed, err)
+		}
+		sent++
 	}
-	return len(pkts), nil
+	return sent, nil
+}
+
+// prepareOffloads returns what is left to do for a packet. Segments derive their checksums from a partial one, so it
+// gives one to a GSO packet that has none.
+func prepareOffloads(p *Packet) gso.Offloads {
+	g := p.GSO
+	left := gso.Offloads{Type: gso.Type(g.Type), NeedsCsum: g.NeedsCsum, CsumStart: g.CsumStart, CsumOffset: g.CsumOffset, Size: g.Size}
+	if g.Type == GSONone || g.NeedsCsum {
+		return left
+	}
+	var h header.Packet
+	if h.Parse(p.Bytes()) != header.OK || h.Fragment {
+		return left
+	}
+	offset, hasChecksum := header.ChecksumOffset(h.Proto)
+	if !hasChecksum {
+		return left
+	}
+	pseudo := checksum.Fold(checksum.Pseudo(h.Src[:], h.Dst[:], h.Proto, uint32(h.Len)-uint32(h.L4)))
+	binary.BigEndian.PutUint16(p.Bytes()[int(h.L4)+offset:], pseudo)
+	left.NeedsCsum = true
+	left.CsumStart = h.L4
+	left.CsumOffset = uint16(offset)
+	return left
 }
 
 // writeSegments writes the ordinary packets that a packet stands for. The caller holds the lock.
-func (d *readWriter) writeSegments(packet []byte, g GSO) error {
-	var split gso.Splitter
-	left := gso.Offloads{Type: gso.Type(g.Type), NeedsCsum: g.NeedsCsum, CsumStart: g.CsumStart, CsumOffset: g.CsumOffset, Size: g.Size}
-	if !split.Start(packet, left) {
-		return nil
-	}
-	if g.Type == GSONone {
-		_, err := d.rw.Write(packet) // Start has completed its checksum.
+func (d *readWriter) writeSegments(p *Packet, split *gso.Splitter) error {
+	if p.GSO.Type == GSONone {
+		_, err := d.rw.Write(p.Bytes()) // Start has completed its checksum.
 		return err
 	}
 	if d.segment == nil {

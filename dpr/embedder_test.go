@@ -176,6 +176,27 @@ func TestFromReadWriterDoesTheOffloads(t *testing.T) {
 	}
 }
 
+func TestFromReadWriterSplitsWithoutAPartialChecksum(t *testing.T) {
+	long := dprtest.Options{Flags: ack, Payload: bytes.Repeat([]byte("carom"), 500)}
+	pkts := []dpr.Packet{
+		packet(dprtest.TCP(client, vip, long)),
+		packet(dprtest.TCP(client6, vip6, long)),
+		packet(dprtest.UDP(client, dns, long)),
+		packet(dprtest.UDP(client, dns, long)),
+	}
+	for i, kind := range []dpr.GSOType{dpr.GSOTCP4, dpr.GSOTCP6, dpr.GSOUDP, dpr.GSOTCP4} {
+		pkts[i].GSO = dpr.GSO{Type: kind, Size: 1000}
+	}
+	carrier := new(packetLog)
+	sent, err := dpr.FromReadWriter(carrier).Write(pkts)
+	require.NoError(t, err)
+	require.Equal(t, 3, sent, "the last packet's GSO does not fit its headers")
+	require.Len(t, carrier.packets, 9)
+	for _, written := range carrier.packets {
+		require.NoError(t, dprtest.Check(written))
+	}
+}
+
 // With GRO, a tunnel joins the segments of an upload, and leaves their checksum partial.
 func TestPlainStackBehindTunnel(t *testing.T) {
 	const segments, segmentLen = 10, 1000

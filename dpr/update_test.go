@@ -232,6 +232,22 @@ func (l *link) SetPeers(peers []dpr.Peer) error {
 	return l.err
 }
 
+func TestSetServicesLogsTheFailureOfADevice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e, hosts, log := newFirstEngine(t, policies.LeastConnections{})
+		stack, network := newPipe(), &link{pipe: newPipe()}
+		require.NoError(t, e.Update("web", hosts, time.Now()))
+		go (&dpr.Router{Engine: e, Stack: stack, Network: network}).Run(t.Context())
+		synctest.Wait()
+
+		network.err = errors.New("no room")
+		require.NoError(t, e.SetServices(nil))
+		require.Contains(t, log.String(), "no room")
+		stack.Close()
+		synctest.Wait()
+	})
+}
+
 func TestRouterTellsDevicesThePeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, stack, network := newUpdated(t, dpr.L2), newPipe(), &link{pipe: newPipe()}
