@@ -94,9 +94,11 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		constraints.NoTrials = s.isDryRun() || isListening || constraints.Behind
 
 		mustStay := isListening || facts.NoRedirects
-		// Flows are spread only while the policy places them. Otherwise all of them would come to this host.
-		if !mustStay && !constraints.Behind && !constraints.Starting {
-			r.returns.observe(s.Name, snap, &outcome)
+		// A host's share can be judged only once the router has heard its peers.
+		if !isListening && !constraints.Starting {
+			// Flows are spread only while the policy places them. Otherwise all of them would come to this host.
+			maySpread := !mustStay && !constraints.Behind
+			r.returns.observe(s.Name, snap, &outcome, maySpread)
 		}
 
 		hasNotices, hasRedirected := r.notifier.Attach(s.Name, snap)
@@ -191,46 +193,22 @@ func (r *router) choosePolicy(s *Service, c *choice.Constraints, mustStay bool) 
 	}
 }
 
-// A pricing says which peers have a price.
-type pricing uint8
-
-const (
-	priceFar     pricing = iota // the default
-	priceNone                   // policies.IgnorePrice
-	priceRelayed                // policies.PriceRelayed
-)
-
-// unwrapPricing returns a policy without the wrapper that chooses its pricing, and that pricing.
-func unwrapPricing(policy lb.Policy) (lb.Policy, pricing) {
-	switch wrapper := choices.ByValue(policy).(type) {
-	case policies.IgnorePrice:
-		return wrapper.Policy, priceNone
-	case policies.PriceRelayed:
-		return wrapper.Policy, priceRelayed
-	}
-	return policy, priceFar
-}
-
 // setPrices sets lb.Host.Price in a service's snapshot, as the wrapper around its policy asks. It returns the policy
 // without that wrapper.
 func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]route) lb.Policy {
-	policy, prices := unwrapPricing(policy)
-	if prices == priceNone {
+	policy, prices := choices.UnwrapPricing(policy)
+	if prices == choices.PriceNone {
 		return policy // Without prices in the snapshot, redispatch and the watches ignore them, too.
 	}
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = routes[h.ID].priced().Price(prices == priceRelayed)
+		h.Price = routes[h.ID].priced().Price(prices == choices.PriceRelayed)
 	}
 	return policy
 }
 
 // isDryRun reports whether the service is only measured, and never redirected.
-func (s *Service) isDryRun() bool {
-	policy, _ := unwrapPricing(s.Policy)
-	_, stays := choices.ByValue(policy).(policies.Stay)
-	return stays
-}
+func (s *Service) isDryRun() bool { return choices.IsDryRun(s.Policy) }
 
 // describeDryRun returns what this host has measured of a service, or nil if the service is balanced.
 func (r *router) describeDryRun(s *Service) *status.DryRun {

@@ -51,3 +51,10 @@ func TestPricingByValueAndByPointer(t *testing.T) {
 		})
 	}
 }
+
+func TestHashedByValueAndByPointer(t *testing.T) {
+	byClient := policies.Rendezvous{By: policies.ByClient}
+	require.True(t, (&Service{Policy: byClient}).isHashed())
+	require.True(t, (&Service{Policy: &byClient}).isHashed())
+	require.False(t, (&Service{Policy: &policies.LeastConnections{}}).isHashed())
+}

@@ -19,6 +19,8 @@ type udpReturns struct {
 	// wasEmptied says, for the hosts that the last round of the pickers knew, whether they had lost their flows.
 	// isEmptied is the same for the present round.
 	wasEmptied, isEmptied map[hostService]bool
+	// hasReturned has the services to which a host has returned, until their flows may be spread.
+	hasReturned map[string]bool
 	// due has the services whose flows are to be spread, with the hosts that have some.
 	due map[string][]string
 }
@@ -28,12 +30,13 @@ func (u *udpReturns) beginRound() {
 	u.wasEmptied = u.isEmptied
 	u.isEmptied = make(map[hostService]bool)
 	if u.due == nil {
+		u.hasReturned = make(map[string]bool)
 		u.due = make(map[string][]string)
 	}
 }
 
-// observe looks for an emptied host that may get flows again.
-func (u *udpReturns) observe(service string, snap *lb.Snapshot, outcome *checks.Outcome) {
+// observe looks for an emptied host that may get flows again. What follows from that waits for a round with maySpread.
+func (u *udpReturns) observe(service string, snap *lb.Snapshot, outcome *checks.Outcome, maySpread bool) {
 	if !outcome.HasMovableFlows {
 		return
 	}
@@ -58,19 +61,24 @@ func (u *udpReturns) observe(service string, snap *lb.Snapshot, outcome *checks.
 		wasEmptied, isKnown := u.wasEmptied[key]
 		if !isKnown {
 			// A new or rebooted host has less than half of its share. One whose router has restarted still has its flows.
-			wasEmptied = 2*h.Estimate()*weight < flows*int64(h.Weight)
+			// A peer with a price gets only the spillover, so its few flows say nothing.
+			wasEmptied = h.Price == 0 && 2*h.Estimate()*weight < flows*int64(h.Weight)
 		}
 		switch {
-		case outcome.Verdicts[i].Failing || outcome.ReleasesUnreplied[i]:
+		case outcome.Verdicts[i].Failing || outcome.Verdicts[i].ReleasesUnreplied: // The lapse of a guess is no return.
 			u.isEmptied[key] = true
 		case h.Eligible():
 			u.isEmptied[key] = false
 			if wasEmptied {
-				u.due[service] = withFlows
+				u.hasReturned[service] = true
 			}
 		case isKnown:
 			u.isEmptied[key] = wasEmptied
 		}
+	}
+	if maySpread && u.hasReturned[service] {
+		delete(u.hasReturned, service)
+		u.due[service] = withFlows
 	}
 }
 

@@ -33,6 +33,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/util/loadrule"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -42,7 +43,8 @@ import (
 // you put the service into a node.Config. If next is nil, it is [http.DefaultServeMux]. The Policy of a dry run,
 // [policies.Stay], is not replaced.
 //
-// If only the handler or only the service is in use, [log/slog.Default] gets a warning after some seconds.
+// If only the handler or only the service is in use, [log/slog.Default] gets a warning after some seconds. But a dry
+// run does not warn of an unused handler.
 //
 // next gets the server's own ResponseWriter, so [http.Flusher] and [http.Hijacker] work. While no router balances the
 // service by this Policy, the handler does nothing else.
@@ -51,9 +53,7 @@ func Wrap(service *node.Service, next http.Handler) http.Handler {
 		next = http.DefaultServeMux
 	}
 	b := &fewestRequests{next: next, service: service.Name}
-	switch service.Policy.(type) {
-	case policies.Stay, *policies.Stay: // a dry run
-	default:
+	if !choices.IsDryRun(service.Policy) {
 		service.Policy = b
 	}
 	service.Load = b.load

@@ -178,6 +178,10 @@ func TestUsesOfWrap(t *testing.T) {
 			s.Policy = policies.Stay{}
 			return httpload.Wrap(s, h)
 		}},
+		"in a dry run that ignores prices": {wrap: func(s *node.Service, h http.Handler) http.Handler {
+			s.Policy = policies.IgnorePrice{Policy: policies.Stay{}}
+			return httpload.Wrap(s, h)
+		}},
 		"on a copy of the service": {redirects: true, warning: "no router uses its service", wrap: func(s *node.Service, h http.Handler) http.Handler {
 			return httpload.Wrap(new(*s), h)
 		}},

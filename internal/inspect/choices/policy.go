@@ -30,6 +30,34 @@ func ByValue(p lb.Policy) lb.Policy {
 	return pointer.Elem().Interface().(lb.Policy)
 }
 
+// A Pricing says which peers have a price.
+type Pricing uint8
+
+// The kinds of pricing.
+const (
+	PriceFar     Pricing = iota // the default
+	PriceNone                   // policies.IgnorePrice
+	PriceRelayed                // policies.PriceRelayed
+)
+
+// UnwrapPricing returns a policy without the wrapper that chooses its pricing, and that pricing.
+func UnwrapPricing(policy lb.Policy) (lb.Policy, Pricing) {
+	switch wrapper := ByValue(policy).(type) {
+	case policies.IgnorePrice:
+		return wrapper.Policy, PriceNone
+	case policies.PriceRelayed:
+		return wrapper.Policy, PriceRelayed
+	}
+	return policy, PriceFar
+}
+
+// IsDryRun reports whether a service with this policy is only measured, and never redirected.
+func IsDryRun(policy lb.Policy) bool {
+	policy, _ = UnwrapPricing(policy)
+	_, stays := ByValue(policy).(policies.Stay)
+	return stays
+}
+
 // Recording returns a policy that chooses like the given one, and adds its choices to the log.
 func (c *Log) Recording(service string, p lb.Policy) lb.Policy { return recordingPolicy{p, service, c} }
 
