@@ -143,7 +143,7 @@ func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change
 	log := j.log.With("peer", cmp.Or(key.Host, "all"), "service", key.Service, "frontend", key.Frontend)
 	if change == eligibility.Rerouted && j.fixedMode != dpr.NoPath {
 		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
-			"remove path from the configuration, or give tunnel and back", "event", "mode-unfit")
+			"remove path from the configuration, or give tunnel-and-back", "event", "mode-unfit")
 		return
 	}
 	switch change {
