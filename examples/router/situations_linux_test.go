@@ -112,10 +112,13 @@ func TestAPeersServerStops(t *testing.T) {
 	redirectToB(t, client, a)
 }
 
-// requireReset sends a byte, and requires a reset in return.
+// resetLimit is long enough for a dead peer to be given up, and for the client's next retransmission after that.
+const resetLimit = 2 * time.Minute
+
+// requireReset sends a byte, which the kernel repeats until it is answered, and requires a reset in return.
 func (c *connection) requireReset(t *testing.T) {
 	t.Helper()
-	require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
+	require.NoError(t, c.SetDeadline(time.Now().Add(resetLimit)))
 	_, err := c.Write([]byte{0})
 	if err == nil {
 		_, err = c.Read(make([]byte, 1))
@@ -137,7 +140,6 @@ func TestAPeerDiesAndReturns(t *testing.T) {
 			local := dialUntil(t, client, a.Addr4(), "a")
 
 			require.NoError(t, l.PowerOff(b))
-			died := time.Now()
 			for i := range 20 {
 				require.Equal(t, "a", dial(t, client, frontendsOf(a)[i%2]).host, "no new client fails")
 			}
@@ -145,8 +147,6 @@ func TestAPeerDiesAndReturns(t *testing.T) {
 
 			if isQuick {
 				start(t, addHost(t, l, "b", 2))
-			} else {
-				time.Sleep(time.Until(died.Add(28 * time.Second)))
 			}
 			for _, c := range orphans {
 				c.requireReset(t)
