@@ -138,7 +138,7 @@ func (s *site) startRouters() {
 	await(s.t, "all hosts are up and all paths work", func() (string, bool) {
 		out, _ := s.host(1).carom("status")
 		paths := 0 // each pair of hosts has one for each service and family
-		if match := regexp.MustCompile(`Paths between hosts: (\d+) by [a-z ]+\.`).FindStringSubmatch(out); match != nil {
+		if match := regexp.MustCompile(`Paths between hosts: (\d+) by [a-z-]+\.`).FindStringSubmatch(out); match != nil {
 			paths, _ = strconv.Atoi(match[1])
 		}
 		return out, paths >= n*(n-1) && strings.Count(out, " up ") == n && !strings.Contains(out, redirectsNone)
