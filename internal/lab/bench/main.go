@@ -5,6 +5,7 @@
 //	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/lab/bench -memory   what a router takes from its host, compared with HAProxy
+//	go run ./internal/lab/bench -restart  for how long a router's restart lets clients wait
 //	go run ./internal/lab/bench -soak     millions of connections, to find leaks
 //	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
 //	go run ./internal/lab/bench -web      web clusters under load, compared with other ways to balance it
@@ -41,6 +42,7 @@ type options struct {
 	lab, soak, faults     bool
 	instructions, memory  bool
 	rewrite, web          bool
+	restart               bool
 	scenarios, out, from  string
 	rounds, pairs         int
 	seconds, cores        float64
@@ -64,6 +66,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
 	flag.BoolVar(&o.requests, "requests", false, "compare package httpload with HAProxy, for lasting HTTP/2 clients during a rolling reload")
+	flag.BoolVar(&o.restart, "restart", false, "measure for how long a router's restart lets clients wait")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
@@ -91,7 +94,7 @@ func parseOptions() *options {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
-	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -restart compare its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), or that stay open during -lab (none)")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
@@ -153,6 +156,8 @@ func run(ctx context.Context, o *options) error {
 		measure = runMemory
 	case o.requests:
 		measure = runRequests
+	case o.restart:
+		measure = runRestart
 	case o.soak:
 		measure = runSoak
 	case o.faults:
