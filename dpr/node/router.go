@@ -53,6 +53,7 @@ type router struct {
 	wiring          wiring
 	wait            restartWait
 	returns         udpReturns
+	knowsPeers      bool                 // a checkpoint has said which peers there are, and no UDP service has to listen for its sessions
 	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
 	tableFull       bool                 // the NAT table is full
 	noTakeover      bool                 // this host must not or cannot take over, as its reports say
@@ -261,7 +262,8 @@ func (r *router) applyFirstState(first *setup) error {
 	// The datapath ends whatever its first state leaves out. So the machine must first learn of the peers and the
 	// takeovers that the previous router has left.
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
-	r.step([]cluster.Event{inherited})
+	r.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
+	r.knowsPeers = len(inherited.Records) > 0 && !inherited.lacksUDPEndpoints(first)
 	r.inheritWait(first)
 	r.wiring.guardedUntil = r.parts.GuardedUntil
 

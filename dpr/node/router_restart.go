@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 )
 
@@ -64,6 +66,22 @@ func (w *restartWait) constrain(service string, o *checks.Outcome, isJoining boo
 // isOver reports whether the clients that have waited have had time to get through. Until then the router renews no
 // wait, since it may crash at the first client that it places.
 func (w *restartWait) isOver(now time.Time) bool { return now.Sub(w.startedAt) >= synInterval }
+
+// hasMetAllPeers reports whether a new router need not listen any longer, since it has heard and probed all hosts that
+// the last one knew. That includes dead hosts, since one of them may be back, and about to report.
+func (r *router) hasMetAllPeers() bool {
+	out := r.view.Load().cluster
+	if !r.knowsPeers || len(out.Verifying) > 0 || len(listAlive(out)) == 0 {
+		return false
+	}
+	probed := r.prober.Results()
+	isUnmet := func(p cluster.Peer) bool {
+		mode, _ := probed.ModeTo(p.ID)
+		isMet := p.State == cluster.Alive && mode != dpr.NoPath
+		return !isMet && p.State != cluster.Left
+	}
+	return !slices.ContainsFunc(out.Peers, isUnmet)
+}
 
 // bequeathWait tells the datapath whose new flows are to wait after this router has ended.
 func (r *router) bequeathWait() {

@@ -1,10 +1,8 @@
 package node
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"net/netip"
 	"reflect"
@@ -479,45 +477,4 @@ func (w *wiring) sharedMTUs() map[netip.Addr]int {
 		}
 	}
 	return mtus
-}
-
-// A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
-// hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
-type checkpoint struct {
-	Cluster string           `json:"cluster"`
-	Written time.Time        `json:"written"`
-	Records []cluster.Record `json:"records"`
-}
-
-func encodeCheckpoint(name string, out *cluster.Output) []byte {
-	saved := checkpoint{Cluster: name, Written: out.Now, Records: out.Records(out.Now)}
-	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
-	return text
-}
-
-// listTakenOver returns the IDs of the peers whose addresses this host has.
-func listTakenOver(out *cluster.Output) (ids []string) {
-	for i := range out.Peers {
-		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
-			ids = append(ids, p.ID)
-		}
-	}
-	return ids
-}
-
-// decodeCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
-func decodeCheckpoint(name string, text []byte, log *slog.Logger) cluster.Event {
-	var saved checkpoint
-	if len(text) > 0 {
-		if err := json.Unmarshal(text, &saved); err != nil {
-			log.Warn("cannot read which peers the last router knew, so the connections that they serve for this host may end", "err", err)
-		}
-	}
-	if saved.Cluster != name {
-		saved.Records = nil
-	}
-	for i := range saved.Records {
-		saved.Records[i].AddAge(time.Since(saved.Written))
-	}
-	return cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: saved.Records}
 }

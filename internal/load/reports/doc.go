@@ -13,6 +13,7 @@
 //
 // A host is absent from snapshots until its first report; it is never assumed to be idle. It is then [Joining]
 // for a hold-down of two periods, so that no single datagram, delayed or replayed, brings a dead host back.
+// A host that has confirmed its report itself needs no hold-down; see [Table.ReceiveVerified].
 // After three periods without a report it is [Stale], and gets no new connections. After ten it is [Down]: it
 // leaves all snapshots, and its flows are probably lost. If it reports again, it goes through another
 // hold-down. After an hour without a report the table forgets it.

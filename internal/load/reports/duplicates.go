@@ -13,7 +13,7 @@ const duplicateTimeoutFactor = 6
 // idConflicts is what a table knows about other claims to a host's ID. A host outlives a claim if it still reports
 // afterwards.
 type idConflicts struct {
-	established     bool      // the host has been through a hold-down at its address, in any incarnation
+	established     bool      // the host has reported for the time of a hold-down at its address, in any incarnation
 	claimedAt       time.Time // of the first claim that the host has not outlived yet; zero if there is none
 	duplicateSeenAt time.Time // when the host last outlived a claim, which a host that has moved cannot do
 }

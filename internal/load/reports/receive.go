@@ -29,7 +29,7 @@ func (t *Table) Receive(r Report, now time.Time) error { return t.receive(r, now
 
 // ReceiveVerified is Receive for a report that TableConfig.Verify got, once the host itself has confirmed its
 // Node and Incarnation. The report is then accepted even if its Incarnation is lower than the known one, or
-// its Cluster differs.
+// its Cluster differs. The host needs no hold-down.
 func (t *Table) ReceiveVerified(r Report, now time.Time) error { return t.receive(r, now, true) }
 
 func (t *Table) receive(r Report, now time.Time, verified bool) error {
@@ -52,6 +52,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 		rec.joinedAt = now
 		rec.reportCount = 0
 		rec.rejoined = r.Incarnation == rec.report.Incarnation
+		rec.isConfirmed = false
 	case rec.timeouts.inHoldDown && rec.isStale(now):
 		// A gap restarts the hold-down.
 		rec.joinedAt = now
@@ -78,8 +79,9 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	rec.report = r
 	rec.lastReport = now
 	rec.reportCount = min(rec.reportCount+1, holdDownReports)
+	rec.isConfirmed = rec.isConfirmed || verified
 	rec.timeouts = t.timeoutsFor(rec)
-	rec.conflicts.established = rec.conflicts.established || !rec.timeouts.inHoldDown
+	rec.conflicts.established = rec.conflicts.established || t.hasReportedEnough(rec)
 	rec.state = t.ordinaryState(rec, now)
 	for _, s := range r.Services {
 		t.recordLive(rec, s.ID)
@@ -240,13 +242,21 @@ func (t *Table) updateNodeIndex(was netip.AddrPort, r *Report) {
 func (t *Table) timeoutsFor(rec *record) timeouts {
 	factor := t.timeoutFactor(rec)
 	scale := func(d time.Duration) time.Duration { return time.Duration(factor * float64(d)) }
-	isUnproven := rec.reportCount < holdDownReports || rec.lastReport.Sub(rec.joinedAt) < scale(t.cfg.HoldDown)
 	return timeouts{
 		stale:      scale(t.cfg.staleAfter) + t.delay,
 		down:       scale(t.cfg.downAfter) + t.delay,
 		delay:      t.delay,
-		inHoldDown: t.cfg.HoldDown > 0 && isUnproven,
+		inHoldDown: !rec.isConfirmed && !t.hasReportedEnough(rec),
 	}
+}
+
+// hasReportedEnough reports whether a host has sent reports for as long as a hold-down lasts.
+func (t *Table) hasReportedEnough(rec *record) bool {
+	if t.cfg.HoldDown < 0 {
+		return true
+	}
+	holdDown := time.Duration(t.timeoutFactor(rec) * float64(t.cfg.HoldDown))
+	return rec.reportCount >= holdDownReports && rec.lastReport.Sub(rec.joinedAt) >= holdDown
 }
 
 // timeoutFactor scales the table's timeouts. It is above 1 for a host whose period is longer than the

@@ -255,3 +255,20 @@ func TestUptimeReachesPeers(t *testing.T) {
 	require.Equal(t, time.Millisecond+time.Second, peer.Snapshot("www", at(time.Second)).Hosts[0].Uptime)
 	require.Equal(t, time.Duration(1), b.Snapshot("www", at(time.Second)).Hosts[0].Uptime, "it was not asked before")
 }
+
+func TestVerifiedHostNeedsNoHoldDown(t *testing.T) {
+	table := NewTable(TableConfig{})
+	stateAt := func(now time.Time) State { return table.ordinaryState(table.hosts["a"], now) }
+	now := time.Now()
+	require.NoError(t, table.ReceiveVerified(reportOf("a", 1, 1, 1, 0), now))
+	require.Equal(t, Up, stateAt(now))
+	now = now.Add(DefaultPeriod)
+	require.NoError(t, table.Receive(reportOf("a", 1, 2, 1, 0), now))
+	require.Equal(t, Up, stateAt(now))
+
+	now = now.Add(time.Minute)
+	require.NoError(t, table.Receive(reportOf("a", 1, 3, 1, 0), now))
+	require.Equal(t, Down, stateAt(now), "a delayed report brings no dead host back")
+	require.NoError(t, table.ReceiveVerified(reportOf("a", 2, 1, 1, 0), now))
+	require.Equal(t, Up, stateAt(now), "its next router is known to run")
+}

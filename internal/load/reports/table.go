@@ -22,7 +22,8 @@ type TableConfig struct {
 	Period time.Duration
 	// HoldDown is how long a host that is new, or was down, must send reports before it gets new connections.
 	// At least three must arrive, less than 3 periods apart. 0 means 2 periods, NoHoldDown none. Without a
-	// hold-down, a single replayed or delayed datagram could bring a dead host back.
+	// hold-down, a single replayed or delayed datagram could bring a dead host back. A host whose report was verified
+	// is known to be alive, and needs none.
 	HoldDown time.Duration
 	// MaxHosts limits the number of hosts, and so the memory; 0 means 4096. When it is
 	// reached, a new host replaces the one that has been down the longest, or is refused.
@@ -119,6 +120,7 @@ type record struct {
 	joinedAt     time.Time // its first report, or the first after it was down
 	onTimeSince  time.Time // since when no report has been late
 	reportCount  int       // number of reports since joinedAt, up to holdDownReports
+	isConfirmed  bool      // the host itself has confirmed a report since joinedAt, which spares it the hold-down
 	rejoined     bool      // it was down, and came back without a restart
 	markedDownAt time.Time // the time of MarkDown, or zero
 	state        State     // at the last Tick, to notice changes

@@ -1,0 +1,64 @@
+package node
+
+import (
+	"encoding/json"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+)
+
+// A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
+// hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
+// That router may be of a later release, so the names in JSON must not change.
+type checkpoint struct {
+	Cluster string           `json:"cluster"`
+	Written time.Time        `json:"written"`
+	Records []cluster.Record `json:"records"`
+	// Endpoints are those at which the kernel has kept track of the flows.
+	Endpoints []dpr.Service `json:"endpoints"`
+}
+
+func encodeCheckpoint(s *setup, out *cluster.Output) []byte {
+	saved := checkpoint{Cluster: s.Cluster, Written: out.Now, Records: out.Records(out.Now), Endpoints: s.endpoints()}
+	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
+	return text
+}
+
+// decodeCheckpoint returns a checkpoint with the present ages in its records. A host that has moved to another cluster
+// inherits nothing.
+func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpoint) {
+	if len(text) > 0 {
+		if err := json.Unmarshal(text, &saved); err != nil {
+			log.Warn("cannot read which peers the last router knew, so the connections that they serve for this host may end", "err", err)
+		}
+	}
+	if saved.Cluster != name {
+		return checkpoint{}
+	}
+	for i := range saved.Records {
+		saved.Records[i].AddAge(time.Since(saved.Written))
+	}
+	return saved
+}
+
+// lacksUDPEndpoints reports whether a setup has a UDP endpoint that the last router did not have. The server there may
+// have sessions, of which the new router learns only by listening.
+func (c *checkpoint) lacksUDPEndpoints(s *setup) bool {
+	isNew := func(service Service) bool {
+		return service.Proto == dpr.UDP && len(service.endpointsNotIn(c.Endpoints)) > 0
+	}
+	return slices.ContainsFunc(s.Services, isNew)
+}
+
+// listTakenOver returns the IDs of the peers whose addresses this host has.
+func listTakenOver(out *cluster.Output) (ids []string) {
+	for i := range out.Peers {
+		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids
+}
