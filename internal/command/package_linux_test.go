@@ -155,6 +155,14 @@ func TestPackage(t *testing.T) {
 
 	conns := s.openHundred(t, d.siteHost)
 	first := d.do("carom", "version")
+
+	// A configuration that the new router would refuse leaves the old one running.
+	d.do("sh", "-c", "echo 'unknown: 1' >>/etc/carom/carom.yaml")
+	router := d.do("systemctl", "show", "--property=MainPID", "carom")
+	d.install(filepath.Join(folder, "1.deb"))
+	require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"))
+	d.do("sed", "-i", "/^unknown:/d", "/etc/carom/carom.yaml")
+
 	upgraded := make(chan struct{})
 	asked := make(chan error)
 	go func() { asked <- requestUntil(upgraded, conns) }()

@@ -126,6 +126,32 @@ func sameLayouts(pinned, current *btf.Spec, names ...string) bool {
 	return true
 }
 
+// listLostFields returns what planCopies cannot carry from one version to another: the structures that one of them
+// lacks, and the fields whose size differs. A field that only one version has is no loss.
+func listLostFields(pinned, current *btf.Spec, names ...string) (lost []string) {
+	for _, name := range names {
+		from, errFrom := findStruct(pinned, name)
+		to, errTo := findStruct(current, name)
+		if errFrom != nil || errTo != nil {
+			lost = append(lost, name)
+			continue
+		}
+		for _, field := range from.Members {
+			hasOtherSize := func(m btf.Member) bool { return m.Name == field.Name && sizeOf(m) != sizeOf(field) }
+			if slices.ContainsFunc(to.Members, hasOtherSize) {
+				lost = append(lost, name+"."+field.Name)
+			}
+		}
+	}
+	return lost
+}
+
+// sizeOf returns a field's size in bytes, or 0 if it has none.
+func sizeOf(field btf.Member) int {
+	size, _ := btf.Sizeof(field.Type)
+	return size
+}
+
 // fieldCopies copy the fields that two structures have in common.
 type fieldCopies []fieldCopy
 

@@ -30,7 +30,8 @@ func TestStateOfAnotherLayout(t *testing.T) {
 	require.NoError(t, a.tun.Close())
 
 	require.NoError(t, relayout.Relayout(pin))
-	a, _ = startPinnedEngine(t, w, w.a, pin)
+	a, log := startPinnedEngine(t, w, w.a, pin)
+	require.NotContains(t, log.String(), "cannot read")
 	require.Equal(t, peers, a.dp.progs.peerMaps)
 	echo(t, c, 1000)
 	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
@@ -67,4 +68,19 @@ func TestFieldsAreCopiedByName(t *testing.T) {
 		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, name, "", nil), want)
 		require.ErrorContains(t, readMap[struct{}, struct{}](nil, types, "", name, nil), want)
 	}
+}
+
+func TestLostFieldsAreNamed(t *testing.T) {
+	short := &btf.Int{Name: "short", Size: 1}
+	long := &btf.Int{Name: "long", Size: 2}
+	specOf := func(members ...btf.Member) *btf.Spec {
+		b, err := btf.NewBuilder([]btf.Type{&btf.Struct{Name: "flow", Size: 8, Members: members}}, nil)
+		require.NoError(t, err)
+		spec, err := b.Spec()
+		require.NoError(t, err)
+		return spec
+	}
+	pinned := specOf(btf.Member{Name: "gone", Type: short}, btf.Member{Name: "moved", Type: short, Offset: 8}, btf.Member{Name: "grown", Type: short, Offset: 16})
+	current := specOf(btf.Member{Name: "moved", Type: short}, btf.Member{Name: "added", Type: short, Offset: 8}, btf.Member{Name: "grown", Type: long, Offset: 16})
+	require.Equal(t, []string{"flow.grown", "peer"}, listLostFields(pinned, current, "flow", "peer"))
 }

@@ -120,7 +120,7 @@ func TestWhoInheritsPins(t *testing.T) {
 	require.NoError(t, errors.Join(a.dp.Close(), a.tun.Close()))
 
 	a, log := startPinnedEngine(t, w, w.a, pin, func(c *Config) { c.Node = netip.AddrPortFrom(w.a.Addr6(), 6080) })
-	require.Contains(t, log.String(), "removing what a router")
+	require.Contains(t, log.String(), "the last router had another address")
 	require.Empty(t, slices.Collect(a.dp.flows.Flows()))
 	entries, err := os.ReadDir(pin)
 	require.NoError(t, err)

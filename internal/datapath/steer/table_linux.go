@@ -18,11 +18,15 @@ const tableName = "carom"
 // saves such data.
 const userDataType = 0xca
 
-// versionStamp is the user data of the sets that a router has made. So tables that were loaded from a file are not
-// mistaken for those of an earlier process. Its last byte is the version of the named sets and the chains. A router
-// deletes the tables of another version, with their connections. CHANGELOG.md rules that out after a release, so a new
-// version must then read the old.
-var versionStamp = []byte{userDataType, 1, 7}
+// layoutVersion changes only if the keys, values or flags of a named set do, since a router deletes the tables of
+// another version, with their connections. New sets, chains and rules need no new version: a router adds the sets that
+// it misses, and replaces all rules. CHANGELOG.md promises that connections survive an upgrade from a release, so
+// after one, a set with a new layout should get a new name instead.
+const layoutVersion = 7
+
+// versionStamp is the user data of the sets that a router has made: a type, a length, and the version. So tables that
+// were loaded from a file are not mistaken for those of an earlier process.
+var versionStamp = []byte{userDataType, 1, layoutVersion}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {
@@ -95,9 +99,10 @@ func (f *family) tableHeader(table string) []byte {
 type tableState int
 
 const (
-	absent  tableState = iota
-	foreign            // loaded from a file, or of another version
-	stamped            // made by a router of this version
+	absent       tableState = iota
+	foreign                 // loaded from a file, or changed by another program
+	otherVersion            // made by a router whose sets have another layout
+	stamped                 // made by a router of this version
 )
 
 func (f *family) inspectTable(c *conn) (tableState, error) {
@@ -108,8 +113,11 @@ func (f *family) inspectTable(c *conn) (tableState, error) {
 	set := append(f.tableHeader(tableName), stringAttr(unix.NFTA_SET_NAME, setValues)...)
 	stamp, err := getNftAttr(c, unix.NFT_MSG_GETSET, set, unix.NFTA_SET_USERDATA)
 	isActive := bytes.Equal(flags, make([]byte, 4)) // a flag would make the table dormant
-	if isActive && bytes.Equal(stamp, versionStamp) {
+	switch {
+	case isActive && bytes.Equal(stamp, versionStamp):
 		return stamped, nil
+	case isActive && bytes.HasPrefix(stamp, []byte{userDataType}):
+		return otherVersion, nil
 	}
 	return foreign, ignoreErrors(err, unix.ENOENT)
 }

@@ -1,6 +1,7 @@
 package field
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"io/fs"
@@ -60,7 +61,7 @@ func (h *host) command(name string, arguments ...string) *exec.Cmd {
 	h.t.Helper()
 	path, err := buildCommand()
 	require.NoError(h.t, err)
-	args := append(strings.Fields(h.prefix), path, name)
+	args := append(strings.Fields(h.prefix), cmp.Or(h.program, path), name)
 	args = append(args, arguments...)
 	if slices.Contains([]string{"run", "check", "guard", "remove"}, name) {
 		args = append(args, "--config", h.writeConfig())

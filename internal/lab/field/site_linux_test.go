@@ -45,11 +45,12 @@ type machine struct {
 // A host is a member of the cluster. A situation may change how its server and its router will start.
 type host struct {
 	machine
-	number int
-	dir    string            // for its files; the folder bpf in it is a BPF file system
-	config map[string]string // the lines of its configuration, by key
-	prefix string            // a command that runs carom, such as setpriv with its arguments
-	router *router           // nil while none runs
+	number  int
+	dir     string            // for its files; the folder bpf in it is a BPF file system
+	config  map[string]string // the lines of its configuration, by key
+	prefix  string            // a command that runs carom, such as setpriv with its arguments
+	program string            // the path of another build of carom, which runs instead of this tree's
+	router  *router           // nil while none runs
 
 	frontend netip.Addr // the address that clients dial
 	backend  machine    // where the server runs: on the host, or in a container

@@ -1,0 +1,83 @@
+package steer
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// An upgrade keeps the connections only if the new router finds the sets as it would make them, and knows that it does.
+// So the version and the layouts below change together or not at all. A new set only needs a line.
+func TestLayoutVersionFollowsTheSets(t *testing.T) {
+	const version = 7
+	want := map[string]string{
+		"alive":           "key 0xa/2, value 0, flags 0x30",
+		"answered":        "key 0x71cc34d/20, value 0, flags 0x30",
+		"awaited":         "key 0xa/2, value 0, flags 0x30",
+		"bypassed":        "key 0x71cc34d/20, value 0, flags 0x30",
+		"canaries":        "key 0xd/2, value 0, flags 0x30",
+		"checkpoint":      "key 0x13/4, value 0, flags 0x0",
+		"fail_open":       "key 0xa/2, value 0, flags 0x30",
+		"flows":           "key 0x71cc34d/20, value 0, flags 0x30",
+		"fresh":           "key 0xa/2, value 0, flags 0x30",
+		"held":            "key 0x7/4, value 0, flags 0x10",
+		"leases":          "key 0x71cc34d/20, value 0, flags 0x30",
+		"need_router":     "key 0x13/4, value 0, flags 0x0",
+		"served":          "key 0x71cc34d/20, value 0, flags 0x30",
+		"served_count1":   "key 0x71cc34d/20, value 0, flags 0x30",
+		"served_count2":   "key 0x71cc34d/20, value 0, flags 0x30",
+		"served_sessions": "key 0x71cc34d/20, value 0, flags 0x30",
+		"values":          "key 0x8/16, value 4, flags 0x38",
+		"waiting":         "key 0x71cc34d/20, value 0, flags 0x30",
+	}
+	var x transaction
+	rules := ruleset{State: defaultState().normalized(), tun: "carom0", maxFlows: defaultMaxFlows}
+	rules.write(x.table(ipv4, tableName))
+	layouts := make(map[string]string)
+	for _, m := range x.list {
+		attrs := m.body[nftHeaderLen:]
+		number := func(kind uint16) uint32 {
+			var value [4]byte
+			copy(value[:], findAttr(attrs, kind))
+			return big.Uint32(value[:])
+		}
+		if m.kind != nftKind(unix.NFT_MSG_NEWSET) || number(unix.NFTA_SET_FLAGS)&unix.NFT_SET_ANONYMOUS != 0 {
+			continue
+		}
+		name := unix.ByteSliceToString(findAttr(attrs, unix.NFTA_SET_NAME))
+		layouts[name] = fmt.Sprintf("key %#x/%d, value %d, flags %#x",
+			number(unix.NFTA_SET_KEY_TYPE), number(unix.NFTA_SET_KEY_LEN), number(unix.NFTA_SET_DATA_LEN), number(unix.NFTA_SET_FLAGS))
+	}
+	require.Equal(t, want, layouts)
+	require.Equal(t, version, layoutVersion, "a new version ends the connections at an upgrade")
+}
+
+func TestTablesOfAnotherVersionAreNoticed(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	hasOtherVersion := func() (has bool) {
+		require.NoError(t, r.server.Do(func() error {
+			has = HasOtherVersion()
+			return nil
+		}))
+		return has
+	}
+	require.False(t, hasOtherVersion())
+	r.stop(t, false)
+
+	var x transaction
+	older := x.table(ipv6, tableName)
+	older.create()
+	older.queue(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE,
+		stringAttr(unix.NFTA_SET_NAME, setValues),
+		uint32Attr(unix.NFTA_SET_ID, 1),
+		uint32Attr(unix.NFTA_SET_KEY_LEN, 4),
+		attr(unix.NFTA_SET_USERDATA, []byte{userDataType, 1, layoutVersion - 1}))
+	r.open(t, Config{})
+	require.NoError(t, x.commit(r.nft))
+	require.True(t, hasOtherVersion())
+	require.NoError(t, r.Apply(defaultState()))
+	require.False(t, hasOtherVersion(), "they are replaced")
+}
