@@ -118,7 +118,21 @@ func (p *Prober) SetPeers(own *frontends.Own, keys []clusterkey.Signer, peers []
 // Observe gives the next round of probes the latest reports. Only the paths to the peers in inUse are in every round;
 // the others take turns. The Prober keeps both arguments, which must not change.
 func (p *Prober) Observe(peers []cluster.Peer, inUse map[string]bool) {
-	p.observed.Store(&observed{peers: peers, inUse: inUse})
+	before := p.observed.Swap(&observed{peers: peers, inUse: inUse})
+	// After a restart of either router, a peer is wired already when its reports begin. Clients may be waiting for its
+	// probes, so these must not wait for the next round.
+	if countAlive(peers) > countAlive(before.peers) {
+		cadence.Signal(p.rewired)
+	}
+}
+
+func countAlive(peers []cluster.Peer) (n int) {
+	for i := range peers {
+		if peers[i].State == cluster.Alive {
+			n++
+		}
+	}
+	return n
 }
 
 // Results returns what the probes have found so far.

@@ -83,6 +83,20 @@ func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
 	return h
 }
 
+func TestInheritedPeerIsProbedWithItsFirstReport(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(web)
+		f.report(offerOf("web", "192.0.2.2"))
+		f.Observe([]cluster.Peer{{Member: f.b, State: cluster.Suspect}}, nil)
+		go func() { _ = f.Run(t.Context()) }() // It never fails.
+		synctest.Wait()
+		require.Zero(t, f.sent)
+		f.Observe([]cluster.Peer{{Member: f.b, State: cluster.Alive, Reporting: true}}, nil)
+		synctest.Wait()
+		require.NotZero(t, f.sent)
+	})
+}
+
 func TestWhatIsAssumedWithoutProbes(t *testing.T) {
 	for _, tt := range []struct {
 		cfg  Config
