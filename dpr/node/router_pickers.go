@@ -24,7 +24,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 	facts := &checks.Facts{
 		Own:         v.own,
 		Cluster:     v.cluster,
-		Probes:      r.prober.Results(),
+		Probes:      r.wiring.probed, // By later results, a picker could choose a peer to which the datapath has no path yet.
 		Members:     make(map[string]reports.Member),
 		Wired:       r.wiring.peers,
 		Network:     r.parts.Network,

@@ -68,16 +68,15 @@ func (w *restartWait) constrain(service string, o *checks.Outcome, isJoining boo
 func (w *restartWait) isOver(now time.Time) bool { return now.Sub(w.startedAt) >= synInterval }
 
 // hasMetAllPeers reports whether a new router need not listen any longer, since it has heard and probed all hosts that
-// the last one knew. That includes dead hosts, since one of them may be back, and about to report.
+// the last one knew. That includes dead hosts, since one of them may be back, and about to report. The caller
+// holds mu.
 func (r *router) hasMetAllPeers() bool {
 	out := r.view.Load().cluster
 	if !r.knowsPeers || len(out.Verifying) > 0 || len(listAlive(out)) == 0 {
 		return false
 	}
-	probed := r.prober.Results()
 	isUnmet := func(p cluster.Peer) bool {
-		mode, _ := probed.ModeTo(p.ID)
-		isMet := p.State == cluster.Alive && mode != dpr.NoPath
+		isMet := p.State == cluster.Alive && r.wiring.routes[p.ID].mode != dpr.NoPath
 		return !isMet && p.State != cluster.Left
 	}
 	return !slices.ContainsFunc(out.Peers, isUnmet)

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -50,6 +51,7 @@ type wiring struct {
 	peers        map[string]reports.Member // the reported peers, without the addresses that they must not claim
 	aliasWarning frontends.AliasWarning
 	routes       map[string]route   // how each peer is reached
+	probed       *probe.Results     // what the probes had found when the routes were measured
 	routesValid  bool               // the routes need not be measured again
 	enginePeers  []dpr.Peer         // the peers as the engine has them
 	peersApplied bool               // the engine and the tunnel have the current peers and routes
@@ -191,6 +193,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	// If the peers have changed, updatePeers has cleared routesValid and peersApplied.
 	routes := w.routes
 	if !w.routesValid {
+		w.probed = w.prober.Results()
 		routes = w.measureRoutes()
 		w.routesValid = true
 	}
@@ -340,7 +343,7 @@ func (r route) priced() price.Path {
 // measureRoutes returns the routes to the peers, by ID.
 func (w *wiring) measureRoutes() map[string]route {
 	routes := make(map[string]route, len(w.peers))
-	probed := w.prober.Results()
+	probed := w.probed
 	for id, m := range w.peers {
 		mode, mtu := probed.ModeTo(id)
 		sharesAddr := len(w.own.Shared(&m)) > 0
