@@ -123,14 +123,12 @@ func (m *catchUpMemory) update(s *lb.Snapshot) {
 	m.followRates(s, elapsed)
 }
 
-// followConns updates the usual connections. A crowd must not become usual, so it counts only in part.
 func (h *hostHistory) followConns(conns float64, elapsed time.Duration) {
 	memory := riseMemory
 	if conns < h.usualConns {
 		memory = fallMemory
 	}
-	counted := min(conns, surgeFactor*h.usualConns+lossMargin)
-	h.usualConns = follow(h.usualConns, counted, elapsed, memory)
+	h.usualConns = follow(h.usualConns, conns, elapsed, memory)
 }
 
 // followRates updates the usual rates of all hosts. A surge must not become usual, so it counts only in part.

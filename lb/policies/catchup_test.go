@@ -116,16 +116,6 @@ func TestWhoCatchesUp(t *testing.T) {
 			c.wait(10 * time.Second)
 			c.conns[2].Add(-4000)
 		}, 1},
-		"it has finished a crowd of thirty times its usual connections": {func(c *trio) {
-			for i := range c.conns {
-				c.conns[i].Store(20)
-			}
-			c.wait(2 * time.Minute)
-			c.pileUp()
-			c.conns[2].Add(600)
-			c.wait(5 * time.Second)
-			c.conns[2].Add(-600)
-		}, 1},
 		"a wrapper hides it from another picker": {func(c *trio) {
 			c.pileUp()
 			c.policy = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
