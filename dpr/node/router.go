@@ -263,7 +263,7 @@ func (r *router) applyFirstState(first *setup) error {
 	// takeovers that the previous router has left.
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
-	r.knowsPeers = len(inherited.Records) > 0 && !inherited.lacksUDPEndpoints(first)
+	r.knowsPeers = len(inherited.Records) > 0 && !r.mayLackUDPFlows(first, &inherited)
 	r.inheritWait(first)
 	r.wiring.guardedUntil = r.parts.GuardedUntil
 

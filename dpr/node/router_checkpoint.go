@@ -44,13 +44,15 @@ func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpo
 	return saved
 }
 
-// lacksUDPEndpoints reports whether a setup has a UDP endpoint that the last router did not have. The server there may
-// have sessions, of which the new router learns only by listening.
-func (c *checkpoint) lacksUDPEndpoints(s *setup) bool {
-	isNew := func(service Service) bool {
-		return service.Proto == dpr.UDP && len(service.endpointsNotIn(c.Endpoints)) > 0
+// mayLackUDPFlows reports whether this host may serve UDP flows of which a new router learns only by listening. That is
+// so at an endpoint that the last router did not have. In user space it is always so, since the kernel keeps only the
+// flows that were answered.
+func (r *router) mayLackUDPFlows(s *setup, last *checkpoint) bool {
+	mayBeUnknown := func(service Service) bool {
+		isNew := len(service.endpointsNotIn(last.Endpoints)) > 0
+		return service.Proto == dpr.UDP && (isNew || r.parts.datapathKind == Userspace)
 	}
-	return slices.ContainsFunc(s.Services, isNew)
+	return slices.ContainsFunc(s.Services, mayBeUnknown)
 }
 
 // listTakenOver returns the IDs of the peers whose addresses this host has.
