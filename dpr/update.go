@@ -66,15 +66,20 @@ type peerDevices interface {
 // it: the address of the same family at the same position in the peer's Frontends.
 // If the peer's Frontends have the dialled address itself, it needs no counterpart, but must be reached by a tunnel.
 //
-// A host that is in no service's snapshot any more is gone, and the
-// clients of its flows are reset. To merely keep new flows away from a host, give it a flag such as lb.Unhealthy.
+// If you leave a host out of the snapshots of all services, the engine takes it for gone, and resets the clients of its
+// flows. To merely keep new flows away from a host, keep it in the snapshot, with a flag such as lb.Unhealthy.
 //
 // If the peers have changed, Update waits until the devices of a running [Router] know them. A peer that these cannot
 // reach, such as one behind a gateway if there is no Tunnel, gets no new flows, and policies see it as lb.Unhealthy.
 //
-// After an error nothing has changed. Update refuses a service's first peers if none of them could get a flow, or if
-// a device fails, and says what is missing. Later it must not hold on to hosts that may be gone. So it then applies the
-// snapshot, and writes such a problem to Config.Logger, as it does the faults of the policy.
+// After an error nothing has changed. A snapshot may be valid and still be of no use, because none of its peers could
+// get a flow, or because a device fails. What Update does then depends on the service's previous snapshot:
+//
+//   - If that had no peers, or there was none, Update returns an error that says what is missing.
+//   - If that had peers, Update applies the new snapshot, writes the problem to Config.Logger, and returns nil. To keep
+//     the old snapshot would send flows to hosts that may be gone.
+//
+// Faults of the policy are written to Config.Logger, too.
 func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error {
 	r := &e.roster
 	r.mu.Lock()

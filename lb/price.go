@@ -19,8 +19,8 @@ func (h *Host) IsFartherThan(other *Host) bool { return h.Price-other.Price > ot
 // For example, a host gets 40 connections a second. Its peer answers in 100 ms, and costs 90 ms more. If the host were
 // as quick as the peer, 4 requests would wait there. Each further one is a delay of 25 ms, so the price is worth 4 of
 // them. The peer therefore gets the clients that find more than 8 requests waiting. However low the price is, they must
-// find more than 7, since so many could be chance. If the peer takes ten times its price to answer, only the
-// counts decide.
+// find more than 7, since so many could be chance. If the peer takes more than ten times its price to answer, the
+// detour hardly matters. The two hosts' counts are then compared as if the peer were near.
 //
 // Source: Little, "A Proof for the Queuing Formula: L = λW", Operations Research 9(3), 1961.
 func (h *Host) RoomBeforeSpillover(peer *Host) int {
