@@ -244,7 +244,7 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 	before := listNetwork(t, r.start().host)
 	r.config.Node = netip.AddrPortFrom(r.host.Addr6(), 6080)
 	requireSame(t, before, listNetwork(t, r.start().host))
-	require.Contains(t, r.log.String(), "removing what a router")
+	require.Contains(t, r.log.String(), "the last router had another address")
 }
 
 // What a router leaves stays until its successor applies a state.
