@@ -176,9 +176,6 @@ func (d *draws) below(n uint64) uint64 {
 	return hi
 }
 
-// unitInterval turns a random number into one between 0 and 1, both excluded. It uses the 53 bits that a float64 holds.
-func unitInterval(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) }
-
 // subset draws k distinct numbers from 0 to n-1 and returns them in set; every
 // subset is as likely as any other (Floyd; Bentley, CACM 30(9), 1987). k is at
 // most n and at most maxD.
