@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -264,10 +263,7 @@ func (r *router) applyFirstState(first *setup) error {
 	// takeovers that the previous router has left.
 	inherited := decodeCheckpoint(r.cfg.Cluster, r.parts.Datapath.InheritedCheckpoint(), r.cfg.Logger)
 	r.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
-	// If a serving backup joins early, a SYN that has waited for it can end at a drained host, which gives a database a
-	// second writer; see TestServingBackupKeepsItsTurn.
-	hasBackups := slices.ContainsFunc(first.Services, func(s Service) bool { return len(s.Backup) > 0 })
-	r.knowsPeers = len(inherited.Records) > 0 && !hasBackups && !r.mayLackUDPFlows(first, &inherited)
+	r.knowsPeers = len(inherited.Records) > 0 && !r.mayLackUDPFlows(first, &inherited)
 	r.inheritWait(first)
 	r.wiring.guardedUntil = r.parts.GuardedUntil
 

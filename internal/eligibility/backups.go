@@ -7,13 +7,19 @@ import (
 
 // excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
+//
+// The hosts that a serving backup replaces are excluded, too. A drained one would otherwise be the last resort for a SYN
+// that the backup does not answer at once, and a database would get a second writer.
 func excludeBackups(hosts []Host, verdicts []Verdict) {
 	first := findFirstEligible(hosts, verdicts)
 	if first == nil {
 		return
 	}
 	for i := range hosts {
-		if hosts[i].Backup > first.Backup {
+		h := &hosts[i]
+		isNotNeeded := h.Backup > first.Backup
+		isReplaced := h.Backup < first.Backup && !h.drainKeepsClients()
+		if isNotNeeded || isReplaced {
 			verdicts[i].exclude(newCause(Backup, first.ID))
 		}
 	}

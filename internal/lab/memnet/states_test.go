@@ -217,6 +217,28 @@ func TestServingBackupKeepsItsTurn(t *testing.T) {
 	})
 }
 
+// A SYN that the serving backup does not answer at once must not end at the drained primary, which it has dialled.
+func TestSilentBackupKeepsItsTurn(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestbed(t, 3)
+		primary, serving := c.machines[0], c.machines[1]
+		c.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Backup = []string{"b", "c"} }
+		var served map[string]string
+		c.run(func() {
+			primary.node.Drain(node.StopServing)
+			<-time.After(3 * time.Second)
+			served = c.dialDuring([]*machine{primary}, func() {
+				// The gap loses some SYNs and their first repetitions, but it ends before the backup is known to be away.
+				c.fault.Store(&event{Kind: linkLost, Host: serving.number})
+				<-time.After(1400 * time.Millisecond)
+				c.fault.Store(nil)
+			})
+		})
+		require.Equal(t, map[string]string{"a": "b"}, served, c.log.text.String())
+	})
+}
+
 // In a rolling restart, b's router stops when a's new router has only just heard of b. The load table gives up such a
 // host sooner than others, but its clients must wait for it as long.
 func TestBackupWaitsDuringARollingRestart(t *testing.T) {
