@@ -35,10 +35,10 @@ const (
 
 	// usualRateMemory is how slowly the usual rate follows the present one.
 	usualRateMemory = 8 * time.Second
-	// A host's usual connections follow a rise slowly, so that the end of a crowd is no loss. They follow a fall
-	// quickly, so that only a sudden one is a loss.
-	riseMemory = 30 * time.Second
-	fallMemory = 2 * time.Second
+	// A host's usual connections are those that it has had for crowdSeconds, so the end of a briefer crowd is no loss.
+	crowdSeconds = 10
+	// usualConnsMemory is how slowly the usual connections follow those. It is short, so that only a sudden fall is a loss.
+	usualConnsMemory = 2 * time.Second
 	// lossMargin keeps the fluctuation of a small count from looking like a loss.
 	lossMargin = 8
 )
@@ -60,6 +60,7 @@ type hostHistory struct {
 	pacer      pacer
 	usualRate  float64       // its new connections in a second
 	usualConns float64       // its open connections
+	lows       recentLows    // of its open connections
 	pacedUntil time.Duration // when its catching up ends at the latest, or 0 if it has caught up
 	fullCount  int64         // the connections that would have made it as full as the fullest host, when that began
 	wasAway    bool          // the latest snapshot has excluded the host
@@ -103,7 +104,7 @@ func (m *catchUpMemory) update(s *lb.Snapshot) {
 		history, isKnown := m.hosts[h.ID]
 		if !isKnown {
 			// The host has joined, or this router has just started and cannot tell.
-			history = &hostHistory{usualRate: h.Rate, wasAway: true}
+			history = &hostHistory{usualRate: h.Rate, lows: newRecentLows(load.Conns, s.Taken), wasAway: true}
 			m.hosts[h.ID] = history
 		}
 		history.listedAt = s.Taken
@@ -117,18 +118,37 @@ func (m *catchUpMemory) update(s *lb.Snapshot) {
 		if !history.needsPace(load, fullest) {
 			history.pacedUntil = 0
 		}
-		history.followConns(float64(load.Conns), elapsed)
+		lasting := history.lows.add(load.Conns, s.Taken)
+		history.usualConns = follow(history.usualConns, float64(lasting), elapsed, usualConnsMemory)
 	}
 	maps.DeleteFunc(m.hosts, func(_ string, h *hostHistory) bool { return h.listedAt != s.Taken })
 	m.followRates(s, elapsed)
 }
 
-func (h *hostHistory) followConns(conns float64, elapsed time.Duration) {
-	memory := riseMemory
-	if conns < h.usualConns {
-		memory = fallMemory
+// recentLows has the lowest value of a count in the present second, and in each of the crowdSeconds before it.
+type recentLows struct {
+	bySecond [crowdSeconds + 1]int64 // the present second comes first
+	second   time.Duration           // when the present second began
+}
+
+func newRecentLows(count int64, now time.Duration) recentLows {
+	r := recentLows{second: now}
+	for i := range r.bySecond {
+		r.bySecond[i] = count
 	}
-	h.usualConns = follow(h.usualConns, conns, elapsed, memory)
+	return r
+}
+
+// add notes the present count, and returns the lowest recent one.
+func (r *recentLows) add(count int64, now time.Duration) (lowest int64) {
+	passed := (now - r.second) / time.Second
+	r.second += passed * time.Second
+	for range min(int(passed), len(r.bySecond)) {
+		copy(r.bySecond[1:], r.bySecond[:])
+		r.bySecond[0] = count
+	}
+	r.bySecond[0] = min(r.bySecond[0], count)
+	return slices.Min(r.bySecond[:])
 }
 
 // followRates updates the usual rates of all hosts. A surge must not become usual, so it counts only in part.

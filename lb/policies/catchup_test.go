@@ -81,6 +81,13 @@ func TestWhoCatchesUp(t *testing.T) {
 				c.wait(500 * time.Millisecond)
 			}
 		}, pacedShare},
+		"it loses connections that it got a quarter of a minute ago": {func(c *trio) {
+			c.reload()
+			c.wait(2 * time.Minute)
+			c.conns[2].Store(2000)
+			c.wait(15 * time.Second)
+			c.reload()
+		}, pacedShare},
 		"it returns from a long drain": {func(c *trio) {
 			c.snapshot.Excluded = map[string]string{"2": "it drains"}
 			c.pileUp()
@@ -115,6 +122,13 @@ func TestWhoCatchesUp(t *testing.T) {
 			c.conns[2].Add(4000)
 			c.wait(10 * time.Second)
 			c.conns[2].Add(-4000)
+		}, 1},
+		"it has finished a crowd of thirty times its usual connections": {func(c *trio) {
+			c.conns[2].Store(20)
+			c.wait(2 * time.Minute)
+			c.conns[2].Add(600)
+			c.wait(8 * time.Second)
+			c.conns[2].Add(-600)
 		}, 1},
 		"a wrapper hides it from another picker": {func(c *trio) {
 			c.pileUp()
