@@ -20,6 +20,8 @@ const (
 	maxHandshakes = 1 << 13
 	// redispatchTime is how long a redispatch may take. It allows for the loss of a SYN-ACK.
 	redispatchTime = 4 * time.Second
+	// maxSYNGap is more than the time between a client's SYNs, up to the repetition maxRetransmits.
+	maxSYNGap = 10 * time.Second
 )
 
 // handshakeTable has two slots for each hash. Whoever has locked a flow's shard may take the flow's handshake by find or
@@ -55,8 +57,14 @@ func (s *handshake) isBusy(now time.Duration) bool {
 	if s.isTaken() {
 		return true
 	}
-	isBeingRedispatched := s.stage != stageFree && s.stage != stageSent
-	return isBeingRedispatched && now-s.since < redispatchTime
+	switch s.stage {
+	case stageFree:
+		return false
+	case stageSent:
+		// A bound client leaves a silent host only after several repetitions, which its slot counts.
+		return s.isAtSession() && s.retransmits > 0 && now-s.since < maxSYNGap
+	}
+	return now-s.since < redispatchTime
 }
 
 func (t *handshakeTable) init(maxFlows int) {

@@ -492,26 +492,28 @@ func TestBoundClientWaitsForASilentHost(t *testing.T) {
 		state    string // of h2, from the second repetition on
 		leavesAt int    // the repetition after which another host gets the SYN; 0 for none
 	}{
-		"a new client":              {leavesAt: 1},
-		"the entry host is busy":    {isBound: true, state: "awaited", isBusy: true},
-		"the router is away":        {isBound: true, state: "awaited"},
-		"the host is gone":          {isBound: true, state: "unreachable", leavesAt: 2},
-		"the host seems to be well": {isBound: true, leavesAt: 4},
+		"a new client":               {leavesAt: 1},
+		"the entry host is busy":     {isBound: true, state: "awaited", isBusy: true},
+		"busy, and the host is well": {isBound: true, isBusy: true, leavesAt: 4},
+		"the router is away":         {isBound: true, state: "awaited"},
+		"the host is gone":           {isBound: true, state: "unreachable", leavesAt: 2},
+		"the host seems to be well":  {isBound: true, leavesAt: 4},
 	} {
-		v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 1 << 15}), client, vip}
+		v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 1 << 18}), client, vip}
 		v.setStates(nil)
 		if tt.isBound {
 			v.bindTo("h2")
 		}
 		require.Equal(t, "h2", v.dial())
-		if tt.isBusy {
-			for port := range uint16(30000) {
-				other := netip.AddrPortFrom(client.Addr().Next(), port)
-				v.fromNetwork(dprtest.TCP(other, v.to, dprtest.Options{Flags: syn}))
-			}
-		}
+		other := client.Addr()
 		leftAt := 0
 		for repetition := 1; repetition <= 6 && leftAt == 0; repetition++ {
+			if tt.isBusy {
+				other = other.Next()
+				for port := range uint16(20000) {
+					v.fromNetwork(dprtest.TCP(netip.AddrPortFrom(other, port), v.to, dprtest.Options{Flags: syn}))
+				}
+			}
 			v.advance(time.Second)
 			v.fromNetwork(dprtest.TCP(v.from, v.to, dprtest.Options{Flags: syn, Seq: uint32(v.from.Port())}))
 			for _, p := range (handshake{fixture: v.fixture}).after(160 * time.Millisecond) {
