@@ -163,6 +163,12 @@ func TestPackage(t *testing.T) {
 	require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"))
 	d.do("sed", "-i", "/^unknown:/d", "/etc/carom/carom.yaml")
 
+	// So does one with which the new router would end the connections.
+	d.do("sed", "-i", "s/^datapath: bpf/datapath: userspace/", "/etc/carom/carom.yaml")
+	d.install(filepath.Join(folder, "1.deb"))
+	require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"))
+	d.do("sed", "-i", "s/^datapath: userspace/datapath: bpf/", "/etc/carom/carom.yaml")
+
 	upgraded := make(chan struct{})
 	asked := make(chan error)
 	go func() { asked <- requestUntil(upgraded, conns) }()
@@ -179,6 +185,10 @@ func TestPackage(t *testing.T) {
 		return strings.TrimSpace(d.do("systemctl", "show", "--property=NRestarts", "--value", "carom")) == "1"
 	}, limit, 50*time.Millisecond)
 	d.awaitPeers(1)
+
+	d.do("dpkg", "--remove", "carom")
+	d.install(filepath.Join(folder, "2.deb"))
+	require.Equal(t, "enabled\nenabled", strings.TrimSpace(d.do("systemctl", "is-enabled", "carom", "carom-guard")))
 
 	d.do("dpkg", "--purge", "carom")
 	require.Equal(t, before, d.files())
