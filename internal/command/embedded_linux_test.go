@@ -48,7 +48,7 @@ func TestEmbeddedRouter(t *testing.T) {
 			require.NoError(t, b.embed(datapath).WaitReady(t.Context()))
 			a.awaitPeers(1)
 
-			require.Contains(t, a.command("drain b"), "b takes no new connections")
+			require.Contains(t, a.command("drain b"), "b is draining")
 			flags := map[*siteHost]string{a: " --socket " + a.socket(), b: ""}
 			for _, addr := range []netip.Addr{b.Addr4(), b.Addr6()} {
 				s.awaitServedBy(httpClient(s.client), addr, "a")
@@ -65,7 +65,7 @@ func TestEmbeddedRouter(t *testing.T) {
 			}
 			require.Contains(t, b.mustCall("undrain"), "b takes connections again")
 			s.awaitServedBy(httpClient(s.client), b.Addr4(), "b")
-			require.Contains(t, b.mustCall("drain"), "b takes no new connections")
+			require.Contains(t, b.mustCall("drain"), "b is draining")
 			s.awaitServedBy(httpClient(s.client), b.Addr4(), "a")
 			require.Regexp(t, `admin.Handler:\n#key=\w+\n$`, b.mustCall("page"))
 		})

@@ -105,8 +105,10 @@ func guardCommand() *cobra.Command {
 		Args:  cli.ArgCount(0, 0),
 		Long: `Run this at boot, after the firewall is loaded and before the network is up. An nftables rule then drops
 the resets from the services' TCP ports, until the router has learnt its connections from the peers, or until the
-timeout. Datagrams for the UDP ports are dropped, too, but for 15 s at most.
-Of the configuration it reads only the services' protocols and ports. Beside a running router it does nothing.`,
+timeout.
+It also drops the datagrams for the UDP ports and the SYNs for persistent services, since their clients may have
+sessions on a peer. That ends when the router knows those sessions, and after 15 s at most.
+Of the configuration it reads only the services. Beside a running router it does nothing.`,
 	}
 	file := cli.ConfigFlag(cmd)
 	timeout := cmd.Flags().Duration("timeout", time.Minute, "how long to wait for the router")

@@ -166,6 +166,8 @@ func (v *Verdict) exclude(c Cause) {
 // stateCause returns why the host is no candidate, however healthy its server is.
 func (h *Host) stateCause() Cause {
 	switch {
+	case h.drainKeepsClients():
+		return Cause{Draining, Draining.Description() + ", and only its bound clients still come"}
 	case h.Draining:
 		return newCause(Draining)
 	case h.Weight == 0:

@@ -23,7 +23,7 @@ func describeDrain(d status.Drain) string {
 	case d.NoNewFlows && d.MovesBoundClients:
 		return "this host takes no new connections, not even of its bound clients"
 	case d.NoNewFlows:
-		return "this host takes no new connections"
+		return "this host takes no new connections, except those of its bound clients"
 	case d.NoRedirects:
 		return "this host redirects no connections"
 	}

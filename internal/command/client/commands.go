@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -262,7 +261,8 @@ func drainCommand() *cobra.Command {
 		Args:  cli.ArgCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
 still dial there, unless the client is direct, as the cluster's own hosts are without balance_peers.
-Its open connections continue. The clients that persistence has bound to it keep coming, too, unless you give --force.
+Its open connections continue. The clients that persistence has bound to it keep coming, too,
+unless you give --force or --keep.
 It stays drained until undrain, also if its router restarts. If the host cannot save that, the command fails.
 A reboot ends the drain.
 A program that embeds the router forgets the drain when it exits.`,
@@ -284,19 +284,19 @@ A program that embeds the router forgets the drain when it exits.`,
 			return err
 		}
 		out := sanitizer{cmd.OutOrStdout()}
-		isBalanced := func(s inspect.ServiceCounts) bool { return !s.IsDryRun }
-		redirects := !*keep && slices.ContainsFunc(slices.Collect(maps.Values(h.Services)), isBalanced)
-		if redirects {
-			remindOfDirect(out, &h)
+		redirected := maps.Clone(h.Services) // the services whose clients the drain sends elsewhere
+		maps.DeleteFunc(redirected, func(_ string, s inspect.ServiceCounts) bool { return *keep || s.IsDryRun })
+		if len(redirected) > 0 {
+			remindOfDirect(out, h.ID, redirected)
 		}
 		patience := drainTime
-		if persistence := longestPersistence(&h); persistence > 0 && redirects && !*force {
+		if persistence := longestPersistence(redirected); persistence > 0 && !*force {
 			patience += persistence
 			fmt.Fprintf(out, "The clients that are bound to %s stay there until they have been away for somewhat more than %v. "+
 				"A pool of connections or a busy NAT never leaves: \"carom drain %[1]s --force\" moves them all.\n", host, persistence)
 		}
 		if !*wait {
-			fmt.Fprintf(out, "%s takes no new connections. %s\n", host, describeRemaining(&h))
+			fmt.Fprintf(out, "%s is draining. %s\n", host, describeRemaining(&h))
 			return nil
 		}
 		if cmd.Flags().Changed("timeout") {
@@ -309,9 +309,9 @@ A program that embeds the router forgets the drain when it exits.`,
 	return cmd
 }
 
-// longestPersistence returns that of a host's services, or 0 if none is persistent.
-func longestPersistence(h *inspect.Host) (longest time.Duration) {
-	for _, s := range h.Services {
+// longestPersistence returns that of some services, or 0 if none is persistent.
+func longestPersistence(services map[string]inspect.ServiceCounts) (longest time.Duration) {
+	for _, s := range services {
 		longest = max(longest, time.Duration(s.Persistence*float64(time.Second)))
 	}
 	return longest
@@ -331,11 +331,11 @@ func explainTimeout(host string, h *inspect.Host) error {
 }
 
 // remindOfDirect says which clients still reach a drained host, since a test of that host is worthless if a peer responds.
-func remindOfDirect(out io.Writer, h *inspect.Host) {
+func remindOfDirect(out io.Writer, host string, services map[string]inspect.ServiceCounts) {
 	servicesByClients := make(map[string][]string)
-	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
-		s := h.Services[name]
-		clients := h.ID + " itself" // its own packets never pass its router
+	for _, name := range slices.Sorted(maps.Keys(services)) {
+		s := services[name]
+		clients := host + " itself" // its own packets never pass its router
 		if s.PeersAreDirect {
 			clients = "the cluster's own hosts"
 		}
@@ -349,7 +349,7 @@ func remindOfDirect(out io.Writer, h *inspect.Host) {
 		lists = append(lists, clients+" for "+strings.Join(servicesByClients[clients], ", "))
 	}
 	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless they come from a direct client. Direct clients: %s.\n",
-		h.ID, cmp.Or(strings.Join(lists, "; "), "none"))
+		host, strings.Join(lists, "; "))
 }
 
 // describeRemaining says which connections a draining host still has.

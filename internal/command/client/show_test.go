@@ -71,12 +71,12 @@ func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
 func TestDrainNamesTheDirectClients(t *testing.T) {
 	monitor := []netip.Prefix{netip.MustParsePrefix("192.0.2.9/32")}
 	var out strings.Builder
-	remindOfDirect(&out, &inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{
+	remindOfDirect(&out, "a", map[string]inspect.ServiceCounts{
 		"api":  {PeersAreDirect: true},
 		"web":  {PeersAreDirect: true},
 		"mail": {PeersAreDirect: true, Direct: monitor},
 		"db":   {},
-	}})
+	})
 	require.Contains(t, out.String(),
 		"Direct clients: a itself for db; the cluster's own hosts for api, web; the cluster's own hosts and [192.0.2.9/32] for mail.")
 }

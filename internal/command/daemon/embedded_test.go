@@ -78,7 +78,7 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 			_, servedBy := dialB()
 			require.Equal(t, "b", servedBy, "the control")
 
-			await("a", "drain b", "b takes no new connections")
+			await("a", "drain b", "b is draining")
 			await("a", "status", `(?m)^b +draining`)
 			redirected, servedBy := dialB()
 			require.Equal(t, "a", servedBy)
@@ -86,12 +86,12 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 				await(host, "status", `(?m)^a .* web +1 +0 +1 +0 +1 .*\nb +draining .* web +1 +2 +1 +1 +0 `)
 				await(host, "explain "+redirected.LocalAddr().String(), `dialled b at .* is served by a .*: b may get no new connections`)
 				await(host, "flows --host b", `(?m) b +a +established`)
-				await(host, "events", `(?m) b +info +this host takes no new connections \(by a\)`)
+				await(host, "events", `(?m) b +info +this host takes no new connections, except those of its bound clients \(by a\)`)
 				await(host, "doctor", `ok +control channel +2\n`)
 			}
 			await("b", "undrain", "b takes connections again")
 			await("a", "status", `(?m)^b +up`)
-			await("b", "drain a", "a takes no new connections")
+			await("b", "drain a", "a is draining")
 			require.FileExists(t, drainFile(a.initial.Socket), "the command keeps a drain for its next start")
 		})
 	}
