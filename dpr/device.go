@@ -32,8 +32,8 @@ type Device interface {
 	Read(pkts []Packet) (n int, err error)
 	// Write sends all packets and returns how many it sent; on an uplink each goes to its
 	// Peer. It owns pkts and their buffers until it returns, and may change their bytes. It
-	// may block while the device is full. The device drops and counts packets that it
-	// cannot send; an error means that the device is gone.
+	// may block while the device is full. The device drops the packets that it
+	// cannot send, and leaves them out of n. An error means that the device is gone.
 	Write(pkts []Packet) (n int, err error)
 	// Close releases the device and unblocks a pending Read.
 	Close() error

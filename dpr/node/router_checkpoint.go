@@ -50,7 +50,8 @@ func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpo
 func (r *router) mayLackUDPFlows(s *setup, last *checkpoint) bool {
 	mayBeUnknown := func(service Service) bool {
 		isNew := len(service.endpointsNotIn(last.Endpoints)) > 0
-		return service.Proto == dpr.UDP && (isNew || r.parts.datapathKind == Userspace)
+		kernelHasAll := !isNew && r.parts.datapathKind != Userspace
+		return service.Proto == dpr.UDP && !kernelHasAll
 	}
 	return slices.ContainsFunc(s.Services, mayBeUnknown)
 }

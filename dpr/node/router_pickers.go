@@ -67,7 +67,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			host := &snap.Hosts[i]
 			// A host that redirects nothing has nowhere to move its own flows.
 			mustKeepFlows := host.IsLocal() && facts.NoRedirects
-			if outcome.ReleasesUnreplied[i] && !mustKeepFlows {
+			if outcome.MustRelease[i] && !mustKeepFlows {
 				udpDrains = append(udpDrains, udpDrain{host: host.ID, service: s.Name, hasLoad: host.Estimate() > 0})
 			}
 		}

@@ -19,7 +19,7 @@ func TestNewRouterSpreadsFlowsOnlyIfItsHostIsEmpty(t *testing.T) {
 			{ID: "h2", Weight: 1, Conns: 8, Flags: lb.Unhealthy},
 			{ID: "h3", Weight: 1, Conns: 8, Flags: lb.Unhealthy},
 		}}
-		outcome := &checks.Outcome{HasMovableFlows: true, Verdicts: make([]eligibility.Verdict, 3), ReleasesUnreplied: make([]bool, 3)}
+		outcome := &checks.Outcome{HasMovableFlows: true, Verdicts: make([]eligibility.Verdict, 3), MustRelease: make([]bool, 3)}
 		var returns udpReturns
 		returns.beginRound()
 		returns.observe("logs", snap, outcome, true)
@@ -55,9 +55,9 @@ func TestWhatCountsAsAReturn(t *testing.T) {
 					{ID: "h2", Weight: 1, Conns: r.flows, Price: r.price},
 				}}
 				outcome := &checks.Outcome{
-					HasMovableFlows:   true,
-					Verdicts:          []eligibility.Verdict{{}, {ReleasesUnreplied: r.drains}},
-					ReleasesUnreplied: []bool{false, r.drains || r.isEjected},
+					HasMovableFlows: true,
+					Verdicts:        []eligibility.Verdict{{}, {ReleasesUnreplied: r.drains}},
+					MustRelease:     []bool{false, r.drains || r.isEjected},
 				}
 				returns.beginRound()
 				returns.observe("logs", snap, outcome, !r.isBehind)

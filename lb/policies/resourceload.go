@@ -170,7 +170,7 @@ func (p ResourceLoad) limitRoom(room []float64, s *lb.Snapshot, resource resourc
 		if p.knowsDemand() {
 			usual := usualUses[h.ID]
 			base := usual.share - usual.conns*demandHere // what is usually used apart from the connections
-			base = max(min(base, used), 0)               // What other programs have freed is free at once.
+			base = max(min(base, used), 0)               // The base cannot exceed what is used now.
 			used = max(used, base+float64(h.Conns)*demandHere)
 		}
 		free := 1 - used - float64(p.Headroom)

@@ -194,7 +194,7 @@ func TestGuessesOnlyWithdrawHelp(t *testing.T) {
 		require.Equal(t, byFacts.Constraints.PeersAreDirect, byGuesses.Constraints.PeersAreDirect)
 		require.Equal(t, byFacts.Constraints.Failing, byGuesses.Constraints.Failing, "with BPF these flows move without a packet")
 		if service.Persistence > 0 {
-			require.Equal(t, byFacts.ReleasesUnreplied, byGuesses.ReleasesUnreplied, "a bound client's flows would be placed anew")
+			require.Equal(t, byFacts.MustRelease, byGuesses.MustRelease, "a bound client's flows would be placed anew")
 		}
 
 		for client, flow := range flows {

@@ -20,9 +20,9 @@ type Outcome struct {
 	HasEligiblePeer, HasProbedPeer bool
 	// NeedsRouter says that it would do harm if this host simply served new flows, as it does without a router.
 	NeedsRouter bool
-	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, is
+	// MustRelease says for each host whether the UDP flows that it has never answered should move: it drains, is
 	// cut off, or seems to answer nobody.
-	ReleasesUnreplied []bool
+	MustRelease []bool
 	// HasMovableFlows says that the service has UDP flows which the policy can place anew. A bound client's flow would
 	// only return to its host.
 	HasMovableFlows bool
@@ -57,7 +57,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	}
 	o.Verdicts = verdicts[:len(snap.Hosts)]
 	for i := range o.Verdicts {
-		o.ReleasesUnreplied = append(o.ReleasesUnreplied, o.Verdicts[i].ReleasesUnreplied)
+		o.MustRelease = append(o.MustRelease, o.Verdicts[i].ReleasesUnreplied)
 	}
 	o.HasMovableFlows = s.Proto == dpr.UDP && !s.bindsClients()
 	o.Exclusions = listExclusions(s.Name, snap, o.Verdicts)
@@ -176,7 +176,7 @@ func (o *Outcome) applyEjections(s *ServiceConfig, snap *lb.Snapshot, avoidances
 		a := &avoidances[i]
 		o.Constraints.Ejections = append(o.Constraints.Ejections, a.Ejections...)
 		if o.HasMovableFlows && a.ReleasesUnreplied {
-			o.ReleasesUnreplied[i] = true
+			o.MustRelease[i] = true
 		}
 		if !a.IsTotal {
 			o.Exclusions = appendExclusions(o.Exclusions, s.Name, h.ID, a.Ejected)

@@ -18,7 +18,12 @@ type Candidate struct {
 }
 
 // KeepsClients reports whether the clients that are bound to a host stay there. The host may be nil.
-func (c *Candidate) KeepsClients() bool { return c != nil && (c.Usable || c.Awaited) }
+func (c *Candidate) KeepsClients() bool {
+	if c == nil {
+		return false
+	}
+	return c.Usable || c.Awaited
+}
 
 // A Template binds a client to a host, for all its flows to one service, at any address. IPVS has the same word for it.
 // The documents call it a binding.

@@ -324,6 +324,7 @@ func hash(x, y uint64) uint64 {
 
 // applyEvent applies an event of the scenario.
 func (s *simulation) applyEvent(e Event) {
+	startsHost := e.What == "join" || e.What == "return"
 	for i := range max(e.Count, 1) {
 		h := &s.hosts[e.Host+i]
 		switch {
@@ -338,7 +339,7 @@ func (s *simulation) applyEvent(e Event) {
 		case e.What == "die" && h.state != gone:
 			s.killHost(h)
 			s.view.resetHost(int32(e.Host + i))
-		case (e.What == "join" || e.What == "return") && h.state == gone:
+		case startsHost && h.state == gone:
 			h.state = up
 			s.view.resetHost(int32(e.Host + i))
 		case e.What == "reload":
