@@ -54,7 +54,7 @@ type router struct {
 	wait            restartWait
 	returns         udpReturns
 	knowsPeers      bool                 // a checkpoint has said which peers there are, and no UDP service has to listen for its sessions
-	listensUntil    map[string]time.Time // by UDP service, until when it only listens for its server's sessions
+	listening       map[string]listening // the UDP services that only listen for their servers' sessions
 	tableFull       bool                 // the NAT table is full
 	noTakeover      bool                 // this host must not or cannot take over, as its reports say
 	blocked         bool                 // no packets reach the router
@@ -163,12 +163,12 @@ func assembleRouter(cfg Config, parts routerParts) (*router, error) {
 		inbox:       newInbox(),
 	}
 	r := &router{
-		components:   c,
-		wiring:       wiring{components: c},
-		servers:      new(serverSet),
-		mustReset:    func() bool { return false },
-		isFinal:      func() bool { return false },
-		listensUntil: make(map[string]time.Time),
+		components: c,
+		wiring:     wiring{components: c},
+		servers:    new(serverSet),
+		mustReset:  func() bool { return false },
+		isFinal:    func() bool { return false },
+		listening:  make(map[string]listening),
 	}
 	r.membership = r.newMembership()
 	r.current.Store(first)

@@ -85,7 +85,8 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 		if constraints.BindingTime() > 0 {
 			constraints.TemplatesOf = s.findTCPTwin(services)
 			constraints.LacksTemplates, constraints.AwaitsTemplates = r.templates.Lacks(cmp.Or(constraints.TemplatesOf, s.Name))
-			constraints.IgnoresTemplates = s.isDryRun() || facts.NoRedirects
+			wasJustAdded := r.isListening(&s, now) && r.listening[s.Name].isNew
+			constraints.IgnoresTemplates = s.isDryRun() || facts.NoRedirects || wasJustAdded
 			constraints.Joining = facts.Joining
 			bound.add(s.Name, constraints)
 		}

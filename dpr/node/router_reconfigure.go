@@ -46,23 +46,33 @@ func (r *router) Reconfigure(cfg Config) error {
 // server may have sessions, which the router would take for new flows. Those that send in this time stay here.
 const listenTime = 3 * time.Second
 
+// A listening is a service's listenTime.
+type listening struct {
+	until time.Time
+	// isNew says that the whole service was added, and not only an endpoint. A client may then have sessions at several
+	// hosts, so a binding that a peer has just made must not move the session at this one.
+	isNew bool
+}
+
 // listenForSessions starts the listenTime of the UDP services that are about to get new endpoints. The caller holds mu.
 func (r *router) listenForSessions(old, next *setup) {
 	now := time.Now()
-	maps.DeleteFunc(r.listensUntil, func(_ string, until time.Time) bool { return !now.Before(until) })
+	maps.DeleteFunc(r.listening, func(_ string, l listening) bool { return !now.Before(l.until) })
 	for _, s := range next.Services {
-		if s.Proto == dpr.UDP && len(s.endpointsNotIn(old.endpoints())) > 0 {
-			r.listensUntil[s.Name] = now.Add(listenTime)
+		added := s.endpointsNotIn(old.endpoints())
+		if s.Proto == dpr.UDP && len(added) > 0 {
+			isNew := !slices.ContainsFunc(old.Services, func(o Service) bool { return o.Name == s.Name })
+			r.listening[s.Name] = listening{until: now.Add(listenTime), isNew: isNew}
 		}
 	}
-	if len(r.listensUntil) > 0 {
+	if len(r.listening) > 0 {
 		r.updatePickers(now) // A service that only gets another port has a picker already.
 	}
 }
 
 // isListening reports whether a service listens for its server's sessions. A server that is down has none.
 func (r *router) isListening(s *Service, now time.Time) bool {
-	if !now.Before(r.listensUntil[s.Name]) {
+	if !now.Before(r.listening[s.Name].until) {
 		return false
 	}
 	health := r.monitor.Health(s.Name)

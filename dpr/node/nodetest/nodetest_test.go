@@ -255,6 +255,54 @@ func TestShutdownEndsConnections(t *testing.T) {
 	}
 }
 
+// Before a service is balanced, the users behind one NAT have sessions at each host that they have dialled. When the service
+// is added, the binding that the first host makes must not take the sessions of the second.
+func TestAddedPersistentServiceMovesNoSession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 2, node.Config{})
+		require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+		addService := func(host int) {
+			cfg := c.Config(host)
+			cfg.Services = []node.Service{{Name: "game", Port: 7000, Proto: dpr.UDP, Persistence: time.Minute}}
+			require.NoError(t, c.Node(host).Reconfigure(cfg))
+			socket, err := c.Node(host).ListenPacket("game")
+			require.NoError(t, err)
+			t.Cleanup(func() { socket.Close() })
+			go func() {
+				for {
+					_, from, err := socket.ReadFrom(make([]byte, 16))
+					if err != nil {
+						return
+					}
+					socket.WriteTo(fmt.Append(nil, "host", host), from)
+				}
+			}()
+		}
+		nat := c.NewClient()
+		serverAt := func(address string) string {
+			client, err := nat.Dial(t.Context(), "udp", address)
+			require.NoError(t, err)
+			defer client.Close()
+			client.SetDeadline(time.Now().Add(time.Second))
+			fmt.Fprint(client, "x")
+			reply := make([]byte, 16)
+			n, err := client.Read(reply)
+			require.NoError(t, err)
+			return string(reply[:n])
+		}
+
+		addService(0)
+		require.Equal(t, "host0", serverAt("host0:7000"))
+		time.Sleep(time.Second)
+		addService(1)
+		time.Sleep(2 * time.Second)
+		require.Equal(t, "host1", serverAt("host1:7000"))
+
+		time.Sleep(3 * time.Second)
+		require.Equal(t, serverAt("host0:7000"), serverAt("host1:7000"), "later flows follow the client's binding")
+	})
+}
+
 func TestServicesThatAreAddedLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.New(t, 2, node.Config{})
