@@ -169,6 +169,7 @@ func TestWrongArguments(t *testing.T) {
 		{"no warm-up is -1", []string{"-warm", "0"}, "warm=0"},
 		{"no hosts in a sweep", []string{"-sweep", "hosts=10 0"}, "hosts=0"},
 		{"no connections", []string{"-conns", "0"}, "-conns=0: it must be above 0"},
+		{"an ignored flag", []string{"-choices", "-hosts", "7"}, "leave out -hosts"},
 		{"no seeds", []string{"-check", "-seeds", "0"}, "-seeds=0"},
 		{"no folder for CSV", []string{"-csv", "nowhere/a.csv"}, "nowhere/a.csv"},
 		{"no folder for a plot", []string{"-plot", "nowhere/a.svg"}, "nowhere/a.svg"},

@@ -56,6 +56,9 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	if err := checkPositive(fs, "seeds", "conns"); err != nil {
 		return nil, err
 	}
+	if err := checkAlone(fs); err != nil {
+		return nil, err
+	}
 	if len(args) == 0 {
 		o.studies = []study{firstStudy()}
 		return o, nil
@@ -67,6 +70,23 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 		return nil, err
 	}
 	return o, o.checkOutputs()
+}
+
+// checkAlone returns an error if a flag that runs experiments of its own comes with anything that it would ignore.
+func checkAlone(fs *flag.FlagSet) error {
+	var given []string
+	fs.Visit(func(f *flag.Flag) { given = append(given, "-"+f.Name) })
+	for _, allowed := range [][]string{{"-check", "-seeds", "-only"}, {"-choices"}, {"-scaling"}} {
+		if !slices.Contains(given, allowed[0]) {
+			continue
+		}
+		for _, word := range append(given, fs.Args()...) {
+			if !slices.Contains(allowed, word) {
+				return fmt.Errorf("%s runs experiments of its own, so leave out %s", allowed[0], word)
+			}
+		}
+	}
+	return nil
 }
 
 // checkPositive returns an error if one of these flags is given but not above 0. Elsewhere 0 means that it

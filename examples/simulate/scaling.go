@@ -138,7 +138,7 @@ func (e scaling) print(out io.Writer, means []scalingPoint) {
 		return loadAt(means, policies.OnRing, e.maxBits, d) - loadAt(means, policies.OnRing, e.minBits, d)
 	}
 	fmt.Fprintf(out, "\nFrom the smallest ring to the largest, the fullest server gains %.0f items with one choice,\n", growth(1))
-	fmt.Fprintf(out, "and %.0f with two. The second choice is carom's policy \"geometric\".\n", growth(2))
+	fmt.Fprintf(out, "and %.0f with two. carom's policy \"geometric\" makes two choices.\n", growth(2))
 }
 
 func choicesName(d int) string {
