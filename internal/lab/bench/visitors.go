@@ -62,6 +62,5 @@ func runVisitors(ctx context.Context, o *options) (*report, error) {
 	r := newReport("visitors")
 	r.Tables = []*table{t}
 	r.addEstimate(byHash+" ÷ "+byLeast, t.ratios(row, byHash, byLeast))
-	r.addEstimate(byHash+" ÷ "+byDNSAlone, t.ratios(row, byHash, byDNSAlone))
 	return r, nil
 }
