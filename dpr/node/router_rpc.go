@@ -150,6 +150,9 @@ func (r *router) awaitUDPMove(ctx context.Context, peer string) {
 // callProgram makes a call in the lane that never delays the router's own.
 func (r *router) callProgram(ctx context.Context, host, path string, request, response any) error {
 	addr := r.table.NodeAddr(host)
+	if !addr.IsValid() && r.view.Load().cluster.Peer(host) != nil {
+		return fmt.Errorf("node: host %q sends no reports: start its router", host)
+	}
 	if !addr.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
