@@ -16,7 +16,7 @@ import (
 const (
 	// maxSavedSYN holds an IPv6 header and the longest TCP header.
 	maxSavedSYN = header.IPv6Len + 60
-	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that is being redispatched.
+	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that one's slot is busy.
 	maxHandshakes = 1 << 13
 	// redispatchTime is how long a redispatch may take. It allows for the loss of a SYN-ACK.
 	redispatchTime = 4 * time.Second

@@ -170,6 +170,7 @@ func TestWrongArguments(t *testing.T) {
 		{"no hosts in a sweep", []string{"-sweep", "hosts=10 0"}, "hosts=0"},
 		{"no connections", []string{"-conns", "0"}, "-conns=0: it must be above 0"},
 		{"an ignored flag", []string{"-choices", "-hosts", "7"}, "leave out -hosts"},
+		{"an option without its flag", []string{"-seeds", "2"}, "-seeds needs -check"},
 		{"no seeds", []string{"-check", "-seeds", "0"}, "-seeds=0"},
 		{"no folder for CSV", []string{"-csv", "nowhere/a.csv"}, "nowhere/a.csv"},
 		{"no folder for a plot", []string{"-plot", "nowhere/a.svg"}, "nowhere/a.svg"},

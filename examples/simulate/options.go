@@ -72,17 +72,19 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	return o, o.checkOutputs()
 }
 
-// checkAlone returns an error if a flag that runs experiments of its own comes with anything that it would ignore.
+// checkAlone returns an error if a flag that runs experiments of its own comes with anything that it would ignore,
+// or if one of its options comes without it.
 func checkAlone(fs *flag.FlagSet) error {
 	var given []string
 	fs.Visit(func(f *flag.Flag) { given = append(given, "-"+f.Name) })
 	for _, allowed := range [][]string{{"-check", "-seeds", "-only"}, {"-choices"}, {"-scaling"}} {
-		if !slices.Contains(given, allowed[0]) {
-			continue
-		}
+		isChosen := slices.Contains(given, allowed[0])
 		for _, word := range append(given, fs.Args()...) {
-			if !slices.Contains(allowed, word) {
+			switch belongs := slices.Contains(allowed, word); {
+			case isChosen && !belongs:
 				return fmt.Errorf("%s runs experiments of its own, so leave out %s", allowed[0], word)
+			case belongs && !isChosen:
+				return fmt.Errorf("%s needs %s", word, allowed[0])
 			}
 		}
 	}

@@ -9,7 +9,8 @@ import (
 // That is what HAProxy's backup and keepalived's sorry_server do.
 //
 // The hosts that a serving backup replaces are excluded, too. A drained one would otherwise be the last resort for a SYN
-// that the backup does not answer at once, and a database would get a second writer.
+// that the backup does not answer at once, and a database would get a second writer. A host whose drain keeps its bound
+// clients is not replaced, since it goes on serving them.
 func excludeBackups(hosts []Host, verdicts []Verdict) {
 	first := findFirstEligible(hosts, verdicts)
 	if first == nil {
