@@ -74,11 +74,13 @@ func newTestbed(t *testing.T, hosts int) *testbed {
 			testbed: c, number: i, addr: netip.AddrFrom4([4]byte{198, 18, 0, byte(i + 1)}), frontend: netip.AddrFrom4([4]byte{198, 18, 1, byte(i + 1)}),
 		})
 	}
-	addr := netip.MustParseAddr("198.18.2.1")
-	c.clients, c.client = c.join("client", nil, addr)
-	must(c.clients.Add(addr))
+	c.clients, c.client = c.join("client", nil, clientAddr)
+	must(c.clients.Add(clientAddr))
 	return c
 }
+
+// clientAddr is the address of a testbed's clients.
+var clientAddr = netip.MustParseAddr("198.18.2.1")
 
 // cable describes each machine's link.
 var cable = dprtest.Link{Delay: 50 * time.Microsecond}

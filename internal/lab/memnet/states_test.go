@@ -229,8 +229,8 @@ func TestSilentBackupKeepsItsTurn(t *testing.T) {
 			primary.node.Drain(node.StopServing)
 			<-time.After(3 * time.Second)
 			served = c.dialDuring([]*machine{primary}, func() {
-				// The gap loses some SYNs and their first repetitions, but it ends before the backup is known to be away.
-				c.fault.Store(&event{Kind: linkLost, Host: serving.number})
+				// Some SYNs are lost, and so are their first repetitions.
+				c.fault.Store(&event{Kind: clientsLost, Host: serving.number})
 				<-time.After(1400 * time.Millisecond)
 				c.fault.Store(nil)
 			})

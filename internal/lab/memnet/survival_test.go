@@ -1,6 +1,7 @@
 package memnet
 
 import (
+	"bytes"
 	"flag"
 	"fmt"
 	"net/netip"
@@ -82,6 +83,7 @@ const (
 	lossy          // 3 % of what a host sends and gets is lost
 	kinds
 	channelClosed // a firewall closes one host's control channel; not among the random faults
+	clientsLost   // the clients' packets do not reach one host, which its peers still hear; not among them, either
 )
 
 func (k faultKind) String() string {
@@ -128,6 +130,8 @@ func (e *event) drops(from, to int, pkt []byte) bool {
 		return to == e.Host && flow[1].Port() == gue.Port
 	case reportsBlocked:
 		return to == e.Host && isReport(pkt)
+	case clientsLost:
+		return to == e.Host && bytes.Contains(pkt, clientAddr.AsSlice()) // also inside the tunnel
 	}
 	return false
 }
