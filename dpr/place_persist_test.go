@@ -499,18 +499,18 @@ func TestBoundClientWaitsForASilentHost(t *testing.T) {
 		"the host is gone":           {isBound: true, state: "unreachable", leavesAt: 2},
 		"the host seems to be well":  {isBound: true, leavesAt: 4},
 	} {
-		v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 1 << 18}), client, vip}
+		v := &persistentClient{newFixture(t, dpr.Config{MaxFlows: 1 << 15}), client, vip}
 		v.setStates(nil)
 		if tt.isBound {
 			v.bindTo("h2")
 		}
 		require.Equal(t, "h2", v.dial())
-		other := client.Addr()
 		leftAt := 0
 		for repetition := 1; repetition <= 6 && leftAt == 0; repetition++ {
-			if tt.isBusy {
-				other = other.Next()
-				for port := range uint16(20000) {
+			// The slot is taken once before it has counted a repetition, and once afterwards.
+			if tt.isBusy && repetition <= 2 {
+				for port := range uint16(15000) {
+					other := netip.AddrFrom4([4]byte{203, 0, 113, byte(200 + repetition)})
 					v.fromNetwork(dprtest.TCP(netip.AddrPortFrom(other, port), v.to, dprtest.Options{Flags: syn}))
 				}
 			}
