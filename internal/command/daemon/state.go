@@ -15,7 +15,7 @@ import (
 func drainFile(socket string) string { return socket + ".drain" }
 
 // persistenceFile returns where the bindings of persistent clients outlive the router, in the same way.
-func persistenceFile(socket string) string { return socket + ".templates" }
+func persistenceFile(socket string) string { return socket + ".bindings" }
 
 // saveDrain keeps a drain for the next router with this socket. The zero Drain removes the file.
 func saveDrain(socket string, what status.Drain) error {

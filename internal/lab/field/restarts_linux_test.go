@@ -364,7 +364,7 @@ func waitForNothing(s *site) {
 	require.NotEqual(s.t, pristine, h1.describeKernel(), "the persistent services wait")
 	s.requireServedAtOnce(h1, ordinaryPort, "an ordinary service")
 
-	bindings := h1.config["socket"] + ".templates"
+	bindings := h1.config["socket"] + ".bindings"
 	require.FileExists(s.t, bindings)
 	out, status := h1.carom("remove")
 	require.Zero(s.t, status, out)
