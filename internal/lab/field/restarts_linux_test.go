@@ -9,13 +9,13 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -311,31 +311,31 @@ func outlastTheWait(s *site) {
 		s.requireServedAtOnce(h1, 80, "without carom")
 		return
 	}
-	requireWait := func(why string) {
-		c := s.dialAs(0, kind{"tcp", h1.Addr4()}, 80)
-		require.Equal(s.t, "h1", c.server, why)
-		require.NotZero(s.t, c.countRetransmits(s.t), why)
-	}
+	// Until a router's last heartbeat has expired, the kernel may still send SYNs to it, and they are lost.
+	const heartbeatExpiry = time.Second
+	web := kind{"tcp", h1.Addr4()}
+
 	time.Sleep(settleTime)
 	require.NoError(s.t, h1.router.Signal(unix.SIGSTOP))
-	time.Sleep(time.Second) // The last heartbeat expires.
-	requireWait("the router hangs")
+	time.Sleep(heartbeatExpiry)
+	c := s.dialAs(0, web, 80)
+	require.Equal(s.t, "h1", c.server, "the router hangs")
+	require.NotZero(s.t, c.countRetransmits(s.t), "the client has waited for the router that hangs")
 	require.NoError(s.t, h1.router.Signal(unix.SIGCONT))
 	s.startRouters()
 
+	time.Sleep(settleTime)
 	h1.stopRouter(unix.SIGKILL)
-	crashing, stop := context.WithCancel(s.t.Context())
-	var supervisor sync.WaitGroup
-	defer supervisor.Wait()
-	defer stop()
-	supervisor.Go(func() {
-		for crashing.Err() == nil {
-			r := h1.spawnRouter()
-			time.Sleep(time.Second)
-			r.stop(unix.SIGKILL)
-		}
-	})
-	requireWait("the router crashes every second")
+	for waitEnds := time.Now().Add(choice.MaxRestartTime); time.Now().Before(waitEnds); {
+		crashing := h1.spawnRouter()
+		require.True(s.t, crashing.awaitStart(s.t))
+		crashing.stop(unix.SIGKILL)
+	}
+	time.Sleep(heartbeatExpiry)
+	s.requireServedAtOnce(h1, 80, "routers that crash at their start do not prolong the wait")
+
+	s.launchRouters()
+	require.Zero(s.t, s.dialAs(0, web, 80).countRetransmits(s.t), "the next router does not begin the wait anew")
 }
 
 func waitForNothing(s *site) {
