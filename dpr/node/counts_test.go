@@ -209,7 +209,7 @@ func (f *fleet) notifyPeers(h *fleetHost) {
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	require.NoError(f.t, err)
-	defer channel.DisconnectAll()
+	defer channel.Close()
 	for _, peer := range f.running() {
 		to := rpc.Target{ID: peer.id, Addr: netip.AddrPortFrom(peer.addr, gue.Port)}
 		require.NoError(f.t, channel.Call(h.countingCalls(), to, node.PathRetire, nil, nil))

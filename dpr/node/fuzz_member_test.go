@@ -271,6 +271,7 @@ func runScript(t *testing.T, script []byte) {
 	running.Go(func() { require.NoError(t, n.Run(ctx)) })
 	if channel != nil {
 		running.Go(func() { _ = channel.Run(ctx) })
+		defer channel.Close()
 	}
 	for !m.isDone() {
 		switch m.pick(8) {

@@ -76,6 +76,7 @@ type routerParts struct {
 	closers      []func() error                // the other parts of the system, in opening order
 	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
+	dialsFrom    *namespace                    // the network namespace that Dial uses
 }
 
 // canHold reports whether the datapath can hold packets. Without that, a takeover would reset the connections
@@ -105,9 +106,23 @@ func (p *routerParts) validate(cfg *Config) error {
 	return nil
 }
 
-// close closes the parts that are open, starting with the datapath. Some of the
-// others may already be closed. The device comes last, since the next node may start as soon as it is gone.
-func (p *routerParts) close() (err error) {
+// close closes all parts that are open.
+func (p *routerParts) close() error {
+	defer p.closeDialer()
+	return p.closeAllButDialer()
+}
+
+// closeDialer releases what Dial needs. A router that ends does that last, since it still has news for its peers.
+func (p *routerParts) closeDialer() {
+	if p.dialsFrom != nil {
+		p.dialsFrom.close()
+		p.dialsFrom = nil
+	}
+}
+
+// closeAllButDialer closes the other parts that are open, starting with the datapath. Some of them may already be closed.
+// The device comes last, since the next node may start as soon as it is gone.
+func (p *routerParts) closeAllButDialer() (err error) {
 	if p.Datapath != nil {
 		err = p.Datapath.Close()
 	}

@@ -247,7 +247,9 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	}
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.IsAddrInUse(t.Context(), far[0]))
-	require.NoError(t, l.parts.close())
+	require.NoError(t, l.parts.closeAllButDialer())
+	_, err = l.parts.Dial(t.Context(), netip.AddrPortFrom(cfg.Addr, 1))
+	require.ErrorIs(t, err, syscall.ECONNREFUSED, "a router that ends can still dial, for its last news")
 	require.Error(t, l.parts.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]flowstate.SocketState, 1)))
 	_, err = l.parts.Datapath.ServedFlows(nil, nil)
 	require.Error(t, err)

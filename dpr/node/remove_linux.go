@@ -86,7 +86,7 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 	if err != nil {
 		return err
 	}
-	defer channel.DisconnectAll()
+	defer channel.Close()
 	// A router that has just started may not know this host, and then takes no call from it. Others may be restarting.
 	for giveUpAt := time.Now().Add(retirementPatience); ; {
 		peers, discoveryErr := c.findPeers(ctx, pinned)

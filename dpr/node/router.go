@@ -69,7 +69,7 @@ type components struct {
 	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
 	incarnation uint64 // the start time, which orders this host's restarts
 	parts       routerParts
-	closeParts  func() error // closes the parts once
+	closeParts  func() error // closes the parts once, apart from the dialer
 	engine      *dpr.Engine
 	table       *reports.Table
 	transport   reports.Transport
@@ -191,7 +191,7 @@ func assembleRouter(cfg Config, parts routerParts) (*router, error) {
 		Log:       cfg.Logger,
 		Completed: r.engine.Control().CompletedHandshakes,
 	})
-	r.closeParts = sync.OnceValue(r.parts.close)
+	r.closeParts = sync.OnceValue(r.parts.closeAllButDialer)
 	if err := r.initParts(first); err != nil {
 		return nil, errors.Join(err, r.engine.Close())
 	}
@@ -332,6 +332,8 @@ func (r *router) Run(ctx context.Context) error {
 	})
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(ctx, func() { fail(r.channel.Run(serving)) })
+	defer r.parts.closeDialer()
+	defer r.channel.Close()
 
 	// The transport has a group of its own: gossip is slow to leave, and the resets of takeLeave must not wait for it.
 	var transport, workers panics.Group
@@ -353,7 +355,7 @@ func (r *router) Run(ctx context.Context) error {
 
 	// An abandoned packet loop may still be using the engine.
 	if !errors.Is(packetLoopErr, panics.ErrAbandoned) {
-		r.templates.Save()
+		r.templates.Flush(ctx) // The file alone would not survive a reboot.
 		err = errors.Join(err, r.engine.Close())
 	}
 	cause := context.Cause(working)

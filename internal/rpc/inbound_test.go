@@ -86,7 +86,7 @@ func TestBadCalls(t *testing.T) {
 		require.ErrorContains(t, a.Call(t.Context(), b, "/", func() {}, nil), "unsupported type")
 		require.ErrorContains(t, a.Call(t.Context(), b, "/%", nil, nil), "invalid URL")
 		stop()
-		a.DisconnectAll()
+		a.Close()
 	})
 }
 

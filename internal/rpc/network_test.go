@@ -102,6 +102,7 @@ func run(t *testing.T, cfg Config) (c *Channel, stop func()) {
 	stop = sync.OnceFunc(func() {
 		cancel()
 		require.NoError(t, <-done)
+		c.Close()
 	})
 	t.Cleanup(stop)
 	return c, stop

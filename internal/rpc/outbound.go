@@ -35,17 +35,15 @@ func (c *Channel) Disconnect(addr netip.AddrPort) {
 	}
 }
 
-// DisconnectAll is Disconnect for all addresses.
-func (c *Channel) DisconnectAll() {
+// Close closes the connections to the peers. After that Call fails. If Run was called, it must have returned.
+func (c *Channel) Close() {
+	c.replaceKeys(new(keys))
 	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, l := range c.links {
 		l.cancel()
 	}
 	clear(c.links)
-	c.mu.Unlock()
-	if client := c.keys.Load().client; client != nil {
-		client.CloseIdleConnections() // at once, whereas a cancelled link closes its connections in the background
-	}
 }
 
 // An outboundConn is closed when its link ends.

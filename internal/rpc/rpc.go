@@ -79,7 +79,7 @@ const (
 // A Channel makes and handles the calls of one host. Several goroutines may call its methods at once.
 type Channel struct {
 	cfg        Config
-	keys       atomic.Pointer[keys] // empty after Run has returned
+	keys       atomic.Pointer[keys] // empty after Close
 	serving    sync.WaitGroup       // connections from peers
 	limiter    cpuLimiter
 	measureCPU func(func()) time.Duration // runs a function and returns how much processor time it took
@@ -110,8 +110,8 @@ func New(cfg Config) (*Channel, error) {
 }
 
 // Run handles peers' calls until ctx is done, which is not an error, or the listener fails. Then
-// it closes the listener and all connections, and waits for handlers, whose contexts are
-// done. After that Call fails. Run can be called once.
+// it closes the listener and the connections that it has accepted, and waits for handlers, whose contexts are
+// done. This host can still call its peers, until Close. Run can be called once.
 func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	server := c.newServer(ctx)
@@ -120,8 +120,6 @@ func (c *Channel) Run(ctx context.Context) error {
 	listener := admittingListener{Listener: c.limitInbound(gate, maxInbound), c: c}
 	err := server.ServeTLS(listener, "", "") // no files: configForCaller supplies the certificate
 	cancel()                                 // needed if the listener failed
-	c.replaceKeys(new(keys))
-	c.DisconnectAll()
 	c.serving.Wait()
 	if errors.Is(err, http.ErrServerClosed) {
 		return nil
@@ -187,7 +185,7 @@ func CallerID(r *http.Request) string {
 
 // SetKeys changes the cluster's keys. Connections with the old keys are closed; if a call is in progress, after
 // its response. To change a key, follow the steps in reports.Keyring: hosts that are one step apart understand
-// each other. With the same keys, after an error, or after Run has returned, nothing changes.
+// each other. With the same keys, after an error, or after Close, nothing changes.
 func (c *Channel) SetKeys(ring *reports.Keyring) error {
 	k, err := newKeys(c.cfg.ID, ring)
 	if err == nil && !slices.EqualFunc(k.secrets, c.keys.Load().secrets, bytes.Equal) {
@@ -200,7 +198,7 @@ func (c *Channel) replaceKeys(k *keys) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	old := c.keys.Load()
-	if old.client == nil { // Run has returned
+	if old.client == nil { // The channel is closed.
 		return
 	}
 	c.keys.Store(k)

@@ -55,9 +55,8 @@ func (k *Keeper) readFile() error {
 	}
 }
 
-// Save replaces the file, unless it has yet to be read. If there are no templates, it removes the file. Run calls it
-// regularly. Call it once more after Run, when the engine has got its last packet, since it binds clients until then.
-func (k *Keeper) Save() {
+// save replaces the file, unless it has yet to be read. If there are no templates, it removes the file.
+func (k *Keeper) save() {
 	if k.cfg.File == "" || !k.hasReadFile.Load() {
 		return
 	}

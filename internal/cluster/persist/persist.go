@@ -162,14 +162,22 @@ func (k *Keeper) Run(ctx context.Context) error {
 		}
 	}
 	calls.Wait()
+	k.Flush(ctx) // The router may be killed while it takes its leave.
+	return nil
+}
 
+// Flush tells the peers the news that they lack, and saves the file. Run ends with that. If the engine gets packets after
+// Run has returned, it may move further clients, so call Flush again after the last packet.
+//
+// It waits for the peers for half a second and their travel time at most, even if ctx is done.
+func (k *Keeper) Flush(ctx context.Context) {
+	var calls panics.Group
 	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastNewsTimeout+k.travelTime())
 	defer cancel()
 	k.proveClients()
 	k.sendNews(last, &calls)
-	k.Save() // The router may be killed while it takes its leave.
+	k.save()
 	calls.Wait()
-	return nil
 }
 
 // keep works in rounds for as long as a service binds clients. It starts its calls in a group.
@@ -218,7 +226,7 @@ func (k *Keeper) renew(s *State) {
 		k.engine.RenewTemplate(&f, began)
 	}
 	k.engine.ExpireTemplates(began)
-	k.Save()
+	k.save()
 	k.listed = began
 	k.listAt = began.Add(min(pauseFactor*time.Since(began), 2*interval))
 	k.listedIn = *s

@@ -197,9 +197,11 @@ const (
 	closing
 )
 
-func (c *client) connect() {
+func (c *client) connect() { c.connectTo(oneOf(c.habits, c.w.hosts...)) }
+
+func (c *client) connectTo(entry *host) {
 	c.port++
-	n := &conn{client: c, entry: oneOf(c.habits, c.w.hosts...), port: c.port, seq: c.habits.Uint32()}
+	n := &conn{client: c, entry: entry, port: c.port, seq: c.habits.Uint32()}
 	c.conns[n.port] = n
 	n.enter(connecting, dprtest.Options{Flags: dprtest.SYN, Seq: n.seq - 1})
 }
