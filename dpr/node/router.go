@@ -121,6 +121,9 @@ func (r *router) publish(edit func(*view)) {
 	edit(&next)
 	r.view.Store(&next)
 	r.prober.Observe(next.cluster.Peers, next.inUse)
+	if r.wiring.isFinal {
+		return // The view has no peers any more, but they must still get the last news of the templates.
+	}
 	r.templates.Observe(persist.State{
 		Own:          next.own,
 		Cluster:      next.cluster,

@@ -61,33 +61,45 @@ func TestLostSessionsAreNoticed(t *testing.T) {
 // At a shutdown, the server may stop before the router. The router then moves its host's clients until its last moment. The
 // peers must hear of that, or they would send these clients back after the boot.
 func TestClientsThatAStoppingRouterMovesStayMoved(t *testing.T) {
-	for seed := range skip.Size[uint64](1, 8) {
-		synctest.Test(t, func(t *testing.T) {
-			d := newDice(seed)
-			w := newWorld(d.fork(), t.TempDir())
-			w.controlLag = 20 * time.Millisecond // So a router takes some time to stop.
-			w.begin(d)
-			h := w.hosts[0]
-			var visitors []*client
-			w.locked(func() {
-				for _, c := range w.clients {
-					if c.session.host == h && !c.isUDP() {
-						visitors = append(visitors, c)
-						c.pause = 40 * time.Second // The next request but one comes after the boot.
-						c.request++                // This cancels the request that was planned.
-						w.after(d.seconds(0.001, 0.02), func() { c.connectTo(h) })
-					}
-				}
+	for name, stop := range map[string]func(*host){
+		"the command stops":    (*host).stopRouter,
+		"a program shuts down": (*host).shutRouterDown,
+	} {
+		for seed := range skip.Size[uint64](1, 4) {
+			t.Run(fmt.Sprint(name, ", ", seed+1), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { dialWhileStopping(t, newDice(seed+1), stop) })
 			})
-			reboot(h, d)
-			time.Sleep(time.Minute)
-			w.end()
-			require.Empty(t, w.faults, "seed %d", seed)
-			require.NotEmpty(t, visitors)
-			for _, c := range visitors {
-				require.NotEqual(t, h.name, c.session.host.name, "%v has moved, with seed %d", c, seed)
+		}
+	}
+}
+
+// dialWhileStopping reboots a host, whose TCP clients dial it while its router stops.
+func dialWhileStopping(t *testing.T, d dice, stopRouter func(*host)) {
+	w := newWorld(d.fork(), t.TempDir())
+	w.controlLag = 20 * time.Millisecond // So a router takes some time to stop.
+	w.begin(d)
+	h := w.hosts[0]
+	var visitors []*client
+	w.locked(func() {
+		for _, c := range w.clients {
+			if c.session.host == h && !c.isUDP() {
+				visitors = append(visitors, c)
+				c.pause = 40 * time.Second // The client comes back only after the boot.
+				c.request++                // This cancels the request that was planned.
+				w.after(d.seconds(0.001, 0.02), func() { c.connectTo(h) })
 			}
-		})
+		}
+	})
+	h.stopServer()
+	stopRouter(h)
+	cyclePower(h, d, 10*time.Second)
+	time.Sleep(time.Minute)
+	w.end()
+
+	require.Empty(t, w.faults)
+	require.NotEmpty(t, visitors)
+	for _, c := range visitors {
+		require.NotEqual(t, h.name, c.session.host.name, "%v has moved", c)
 	}
 }
 

@@ -1,6 +1,7 @@
 package days
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -110,6 +111,14 @@ func (h *host) startRouter() {
 
 func (h *host) stopRouter() {
 	must(h.kernel.router.node.Close())
+	h.endProcess()
+}
+
+// shutRouterDown ends the router for good, like a program whose time for a graceful stop has run out.
+func (h *host) shutRouterDown() {
+	overdue, cancel := context.WithCancel(context.Background())
+	cancel()
+	_ = h.kernel.router.node.Shutdown(overdue) // The error is that of the context.
 	h.endProcess()
 }
 
