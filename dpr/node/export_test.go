@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -51,3 +52,15 @@ func (r *router) refresh() error {
 
 // PathRetire is the path that Remove calls at each peer.
 const PathRetire = pathRetire
+
+// CloseSlowly is Close with some time between the ends of the node's contexts, as on a busy machine. It reports whether
+// the router has begun a drain.
+func (n *Node) CloseSlowly() (hasDrained bool, _ error) {
+	r := n.router
+	for range 10000 {
+		_, cancel := context.WithCancel(n.stopped)
+		defer cancel()
+	}
+	err := n.Close()
+	return r.view.Load().drain != 0, err
+}

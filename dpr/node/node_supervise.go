@@ -152,7 +152,11 @@ func (n *Node) run(r *router) error {
 		defer end(nil)
 		select {
 		case <-n.leaving.Done():
-			n.drainRouter(running, r)
+			// Close ends both contexts, in no fixed order. It must not begin a drain, which would move UDP sessions and
+			// bound clients away from a host whose router only restarts.
+			if n.stopped.Err() == nil {
+				n.drainRouter(running, r)
+			}
 		case <-running.Done():
 		}
 	})
