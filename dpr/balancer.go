@@ -81,7 +81,7 @@ func (s *service) activeBalancer() *balancer {
 	return s.currentBalancer()
 }
 
-// isFailing reports whether a host cannot serve the UDP flows that it has.
+// isFailing reports whether a host cannot serve the flows that it has.
 func (s *serviceState) isFailing(v *view, peer PeerID) bool {
 	failing := s.currentBalancer().Failing
 	if len(failing) == 0 {

@@ -634,13 +634,3 @@ func TestUnservedAddress(t *testing.T) {
 	b.choose("h3")
 	b.requireForward(b.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
 }
-
-// A SYN stays with its host even if that fails: SYN-ACKs from two hosts break clients behind NAT.
-func TestConnectionsStayOnAFailingServer(t *testing.T) {
-	b := newFixture(t, dpr.Config{})
-	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
-	b.choose("h3")
-	require.NoError(t, b.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
-	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
-	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
-}

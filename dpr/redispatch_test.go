@@ -142,6 +142,51 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 	})
 }
 
+// A server that fails its check may still reply, and SYN-ACKs from two hosts break clients behind NAT.
+func TestRepeatedSYNStaysWithAnUnhealthyPeer(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		h.choose("h3")
+		h.setFlags(map[string]lb.Flags{"h2": lb.Unhealthy})
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+	})
+}
+
+// The peer may come back, and no other host has the connection.
+func TestConnectionStaysWithAnUnreachablePeer(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
+		h.requireForward(h.send(ack, 1001, 78), "h2")
+		h.requireForward(h.send(syn, 1000, 0), "h2") // This is a late copy.
+	})
+}
+
+func TestRepeatedSYNLeavesAnUnreachablePeerAtOnce(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
+		require.Equal(t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
+		require.Empty(t, h.after(time.Second), "no copy goes to the peer's address")
+		require.Zero(t, h.openFlows("h2", "web"))
+	})
+}
+
+func TestRepeatedSYNWaitsIfOnlyAnUnreachablePeerCouldServeIt(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		unreachable := choice.Constraints{Failing: []string{"h2"}}
+		require.NoError(t, h.SetConstraints("web", unreachable))
+		require.Equal(t, dpr.Drop, h.send(syn, 1000, 0).Verdict)
+		require.Empty(t, h.after(time.Second))
+
+		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+		require.NoError(t, h.SetConstraints("web", unreachable))
+		h.requireForward(h.send(syn, 1000, 0), "h3")
+	})
+}
+
 // The peer has an earlier connection on these ports in TIME_WAIT, and replies with an ACK. The client resets that
 // connection, and repeats its SYN (RFC 9293, section 3.5.1).
 func TestSYNAfterTheClientsResetIsNoSignOfLoss(t *testing.T) {

@@ -152,8 +152,8 @@ func (n *Node) run(r *router) error {
 		defer end(nil)
 		select {
 		case <-n.leaving.Done():
-			// Close ends both contexts, in no fixed order. It must not begin a drain, which would move UDP sessions and
-			// bound clients away from a host whose router only restarts.
+			// Close ends n.leaving and running, in no fixed order. It must not begin a drain, which would move UDP sessions
+			// and bound clients away from a host whose router only restarts.
 			if n.stopped.Err() == nil {
 				n.drainRouter(running, r)
 			}

@@ -65,9 +65,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 		excuseFailedChecks(o.Exclusions)
 	}
 	o.Constraints = f.applyVerdicts(snap, o.Verdicts)
-	if s.Proto == dpr.UDP {
-		o.Constraints.Failing = append(o.Constraints.Failing, f.listGone(snap)...)
-	}
+	o.Constraints.Failing = f.addUnreachable(o.Constraints.Failing)
 	if !f.NoRedirects { // an ejected peer gets trials, and those are redirects
 		o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, verdicts))
 	}
@@ -158,11 +156,12 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 	return choice.Constraints{Failing: failing, UnservedFrontends: unserved}
 }
 
-// listGone returns the unreachable peers that have left a snapshot. They get no verdict, but may still have UDP flows.
-func (f *Facts) listGone(snap *lb.Snapshot) (ids []string) {
+// addUnreachable adds the unreachable peers to a list of IDs. They may still have UDP flows and TCP handshakes, even when
+// they have left the snapshot and get no verdict.
+func (f *Facts) addUnreachable(ids []string) []string {
 	for i := range f.Cluster.Peers {
 		p := &f.Cluster.Peers[i]
-		if isUnreachable(p) && !isListed(snap, p.ID) {
+		if isUnreachable(p) && !slices.Contains(ids, p.ID) {
 			ids = append(ids, p.ID)
 		}
 	}

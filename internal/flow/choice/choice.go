@@ -21,8 +21,9 @@ const MaxHold = 15 * time.Second
 // Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
 // away from whole hosts.
 type Constraints struct {
-	// Failing names the hosts that cannot serve the UDP flows that they have; "" is this host. Nothing tells the
-	// clients, so the policy is asked again about these flows, within about a second.
+	// Failing names the hosts that cannot serve the flows that they have; "" is this host. Nothing tells the clients. So
+	// UDP flows are placed anew within about a second, and TCP handshakes when their clients repeat the SYN. For TCP it
+	// names only unreachable peers, since any other host accepts or refuses a SYN by itself.
 	Failing []string
 	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -79,16 +80,9 @@ func dialWhileStopping(t *testing.T, d dice, stopRouter func(*host)) {
 	w.controlLag = 20 * time.Millisecond // So a router takes some time to stop.
 	w.begin(d)
 	h := w.hosts[0]
-	var visitors []*client
-	w.locked(func() {
-		for _, c := range w.clients {
-			if c.session.host == h && !c.isUDP() {
-				visitors = append(visitors, c)
-				c.pause = 40 * time.Second // The client comes back only after the boot.
-				c.request++                // This cancels the request that was planned.
-				w.after(d.seconds(0.001, 0.02), func() { c.connectTo(h) })
-			}
-		}
+	const pause = 40 * time.Second // The clients come back only after the boot.
+	visitors := w.planVisits(h, pause, func(c *client) {
+		w.after(d.seconds(0.001, 0.02), func() { c.connectTo(h) })
 	})
 	h.stopServer()
 	stopRouter(h)
@@ -97,9 +91,59 @@ func dialWhileStopping(t *testing.T, d dice, stopRouter func(*host)) {
 	w.end()
 
 	require.Empty(t, w.faults)
-	require.NotEmpty(t, visitors)
-	for _, c := range visitors {
-		require.NotEqual(t, h.name, c.session.host.name, "%v has moved", c)
+	requireMoved(t, visitors, h)
+}
+
+// After a takeover, the frames for a dead host reach its standby. If a repeated SYN went that way, the standby would serve
+// it, and the client's next connection would go to its substitute.
+//
+// The SYN goes that way only while the entry host knows that the tunnel fails. Probes soon show that of any dead host.
+// Here a firewall blocks the tunnel, so that their timing does not matter.
+func TestClientsOfADeadHostMoveOnce(t *testing.T) {
+	for seed := range skip.Size[uint64](1, 4) {
+		t.Run(fmt.Sprint(seed+1), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { dialAfterPowerFailure(t, newDice(seed+1)) })
+		})
+	}
+}
+
+// dialAfterPowerFailure switches a host off, whose TCP clients dial its peers before these have noticed.
+func dialAfterPowerFailure(t *testing.T, d dice) {
+	w := newWorld(d.fork(), t.TempDir())
+	w.mode = dpr.L2
+	w.blocksTunnel = true
+	w.begin(d)
+	h := w.hosts[0]
+	visitors := w.planVisits(h, 5*time.Second, func(c *client) {
+		w.after(d.seconds(0, 0.5), func() { c.connectTo(oneOf(d, w.hosts[1:]...)) })
+	})
+	h.powerOff()
+	time.Sleep(12 * time.Second)
+	w.end()
+
+	require.Empty(t, w.faults)
+	requireMoved(t, visitors, h)
+}
+
+// planVisits replaces the next request of each TCP client of a host, and returns these clients. They make a pause after it.
+func (w *world) planVisits(h *host, pause time.Duration, plan func(*client)) (visitors []*client) {
+	w.locked(func() {
+		for _, c := range w.clients {
+			if c.session.host == h && !c.isUDP() {
+				visitors = append(visitors, c)
+				c.pause = pause
+				c.request++ // This cancels the request that was planned.
+				plan(c)
+			}
+		}
+	})
+	return visitors
+}
+
+func requireMoved(t *testing.T, clients []*client, from *host) {
+	require.NotEmpty(t, clients)
+	for _, c := range clients {
+		require.NotEqual(t, from.name, c.session.host.name, "%v has moved", c)
 	}
 }
 

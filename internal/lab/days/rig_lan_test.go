@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/carom-dpr/carom/dpr/gue"
 )
 
 // This file has the LAN, and the routers' UDP sockets. The callers of the world's methods hold its lock.
@@ -124,6 +126,9 @@ func (s udpSocket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 
 func (s udpSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	p := s.p
+	if p.w.blocksTunnel && s.port == gue.Port {
+		return len(b), nil
+	}
 	d := datagram{slices.Clone(b), netip.AddrPortFrom(p.addr(), s.port)}
 	p.act(func() {
 		p.w.transmit(func() {

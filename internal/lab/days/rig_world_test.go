@@ -22,6 +22,7 @@ type world struct {
 	dying  sync.WaitGroup // the routers that were killed, until their goroutines have ended
 
 	mode           dpr.ForwardingMode
+	blocksTunnel   bool          // a firewall drops the tunnel's datagrams, so no replies can be relayed
 	controlLag     time.Duration // the longest delay of a message on the control channel
 	webPolicy      lb.Policy     // nil for the default
 	webPersistence time.Duration
