@@ -158,8 +158,7 @@ type listings struct {
 
 type listing struct {
 	peer        PeerID
-	seenReply   bool
-	isUnreplied bool          // a flow that only an earlier router has seen answered has neither flag
+	isUnreplied bool          // neither the peer's router nor an earlier one has seen an answer
 	lastSent    time.Duration // when the client's last datagram got there
 	// source is the peer whose listing has become the flow's record. It is NoPeer if this host has a record of its own,
 	// which is better evidence than a comparison of listings.
@@ -168,9 +167,6 @@ type listing struct {
 
 // isBetterThan reports whether a listing is more likely than another to be that of the flow's session.
 func (l listing) isBetterThan(other listing) bool {
-	if l.seenReply != other.seenReply {
-		return l.seenReply
-	}
 	if l.isUnreplied != other.isUnreplied {
 		return other.isUnreplied
 	}
@@ -181,7 +177,7 @@ func (l listing) isBetterThan(other listing) bool {
 func (l *listings) add(f *FlowRecord, now time.Duration) (source PeerID, isBest bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	next := listing{peer: f.Peer, seenReply: f.SeenReply, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
+	next := listing{peer: f.Peer, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
 	best := l.byFlow[f.FlowKey]
 	isListedByOther := best.peer != NoPeer && best.peer != f.Peer
 	if isListedByOther && !next.isBetterThan(best) {

@@ -187,6 +187,16 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
 		f.requireHost(l2Peer)
 	},
+	"nor if this host has only learnt of the flow from that new router": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.requireHost(l2Peer)
+	},
+	"nor if that new router's list comes last": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.requireHost(l2Peer)
+	},
 	"nor do two former hosts": func(f *flowHistory) {
 		f.begin(0, 2)
 		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
