@@ -91,7 +91,7 @@ func dialWhileStopping(t *testing.T, d dice, stopRouter func(*host)) {
 	w.end()
 
 	require.Empty(t, w.faults)
-	requireMoved(t, visitors, h)
+	requireMovedOnce(t, visitors, h)
 }
 
 // After a takeover, the frames for a dead host reach its standby. If a repeated SYN went that way, the standby would serve
@@ -122,7 +122,41 @@ func dialAfterPowerFailure(t *testing.T, d dice) {
 	w.end()
 
 	require.Empty(t, w.faults)
-	requireMoved(t, visitors, h)
+	requireMovedOnce(t, visitors, h)
+}
+
+// A standby supervises the handshakes of the clients that move, so their substitutes must know where to relay the replies.
+// Otherwise they seem silent, and the connections at the address that was taken over go to another host.
+func TestPeersKnowANewStandbyAtOnce(t *testing.T) {
+	for seed := range skip.Size[uint64](4, 12) {
+		t.Run(fmt.Sprint(seed+1), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { dialAtTakeover(t, newDice(seed+1)) })
+		})
+	}
+}
+
+// dialAtTakeover switches a host off, whose TCP clients dial both of its standby's addresses as soon as there is one.
+func dialAtTakeover(t *testing.T, d dice) {
+	w := newWorld(d.fork(), t.TempDir())
+	w.begin(d)
+	h := w.hosts[0]
+	var dialBoth func(*client)
+	dialBoth = func(c *client) {
+		standby := w.arp[h.addr]
+		if standby == h {
+			w.after(time.Millisecond, func() { dialBoth(c) })
+			return
+		}
+		c.connectTo(h)
+		c.connectTo(standby)
+	}
+	visitors := w.planVisits(h, time.Minute, dialBoth)
+	h.powerOff()
+	time.Sleep(5 * time.Second)
+	w.end()
+
+	require.Empty(t, w.faults)
+	requireMovedOnce(t, visitors, h)
 }
 
 // planVisits replaces the next request of each TCP client of a host, and returns these clients. They make a pause after it.
@@ -140,10 +174,11 @@ func (w *world) planVisits(h *host, pause time.Duration, plan func(*client)) (vi
 	return visitors
 }
 
-func requireMoved(t *testing.T, clients []*client, from *host) {
+func requireMovedOnce(t *testing.T, clients []*client, from *host) {
 	require.NotEmpty(t, clients)
 	for _, c := range clients {
 		require.NotEqual(t, from.name, c.session.host.name, "%v has moved", c)
+		require.Equal(t, 2, c.sessions, "%v has moved only once", c)
 	}
 }
 

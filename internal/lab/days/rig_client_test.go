@@ -32,6 +32,7 @@ type client struct {
 	request      int       // counts the requests, so that the timers of earlier ones do nothing
 	waitingSince time.Time // zero unless the client waits for an answer
 	session      session
+	sessions     int // how many it has begun
 }
 
 // A session is what a server remembers of a client.
@@ -145,6 +146,7 @@ func (c *client) onAnswer(entry *host, greeting []byte) {
 	if server != c.session.host || serverRun != c.session.serverRun {
 		c.judgeMove(entry, server)
 		c.session = session{host: server, serverRun: serverRun, began: time.Now()}
+		c.sessions++
 	}
 
 	c.waitingSince = time.Time{}

@@ -47,14 +47,15 @@ type TransportConfig struct {
 // DefaultMinInterval limits a host to 20 reports per second, apart from urgentBurst.
 const DefaultMinInterval = 50 * time.Millisecond
 
-// urgentBurst is how many changes of state or health per period need not wait for the minimum interval.
+// urgentBurst is how many changes of state, health or takeovers per period need not wait for the minimum interval.
 // A server's restart makes two, and its clients return within milliseconds.
 const urgentBurst = 2
 
 // Announce is the sending loop of a [Transport]. It calls send with this host's report once per period, give
 // or take a tenth. After a large change it calls send early, but no sooner than minInterval after the last
-// report. It notices such a change within half a period. A change of state or health is sent at once; see urgentBurst.
-// It calls pace before each report, since both times may depend on the number of hosts. It also calls [Table.Tick].
+// report. It notices such a change within half a period. A change of state, health or takeovers is sent at once; see
+// urgentBurst. It calls pace before each report, since both times may depend on the number of hosts. It also calls
+// [Table.Tick].
 //
 // Announce blocks until the context is done. Then it sends a final report which says that the host drains, so
 // that peers need not wait for a timeout.
@@ -131,7 +132,8 @@ func isLargeChange(prev *Report, next Report) bool {
 	sameRouter := next.ID == prev.ID && next.Incarnation == prev.Incarnation && next.Node == prev.Node
 	sameState := next.State == prev.State && next.Final == prev.Final && next.Weight == prev.Weight
 	sameOffer := slices.Equal(next.Frontends, prev.Frontends) && len(next.Services) == len(prev.Services)
-	if !sameRouter || !sameState || !sameOffer {
+	sameTakeovers := slices.Equal(next.Takeovers, prev.Takeovers)
+	if !sameRouter || !sameState || !sameOffer || !sameTakeovers {
 		return true
 	}
 	for i, s := range next.Services {

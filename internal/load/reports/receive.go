@@ -61,8 +61,8 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	was := rec.state
 	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))+t.delay
 	holdingsChanged := r.HoldingsVersion != rec.report.HoldingsVersion
-	takeoversChanged := !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
-	isMajor := isLate || isLargeChange(&rec.report, r) || holdingsChanged || takeoversChanged
+	handoversChanged := r.Handovers != rec.report.Handovers
+	isMajor := isLate || isLargeChange(&rec.report, r) || holdingsChanged || handoversChanged
 	rec.countMissed(&r, isLate)
 	if isLate {
 		rec.onTimeSince = now

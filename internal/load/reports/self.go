@@ -194,7 +194,10 @@ func (t *Table) SetTakeovers(hosts []string) {
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
 		list = append(list, HashHost(id))
 	}
-	t.updateSelf(true, func(l *localHost) { l.takeovers = list })
+	t.updateSelf(true, func(l *localHost) {
+		l.takeovers = list
+		t.wakeAnnouncer()
+	})
 }
 
 // SetHandovers sets Report.Handovers.
@@ -246,7 +249,7 @@ func (t *Table) SetWait(service string, rate float64, meanWait time.Duration, no
 }
 
 // wakeAnnouncer makes Announce check for a change now. Until peers know of it, they redirect connections that
-// this host refuses.
+// this host refuses, or relay replies to a host whose addresses this one has taken over.
 func (t *Table) wakeAnnouncer() {
 	cadence.Signal(t.announceNow)
 }
