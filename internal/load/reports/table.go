@@ -90,7 +90,7 @@ func durationOr(d, def time.Duration) time.Duration {
 // that take one, for the monotonic clock. A time before an earlier one does no harm.
 type Table struct {
 	cfg         TableConfig
-	announceNow chan struct{} // tells Announce that this host has begun or stopped to accept connections
+	announceNow chan struct{} // signalled after a change that the peers must learn of at once
 
 	mu          sync.Mutex
 	hosts       map[string]*record
