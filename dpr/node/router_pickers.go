@@ -110,6 +110,11 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			someUseReports = true
 		}
 
+		takesNoNewClients := r.isStopping && snap.Persistent && outcome.HasEligiblePeer
+		if self := snap.Self(); takesNoNewClients && self >= 0 {
+			snap.Hosts[self].Flags |= lb.Draining
+		}
+
 		policy := r.choosePolicy(&s, constraints, mustStay)
 		err := r.engine.Control().SetSnapshot(s.Name, policy, snap, constraints, now)
 		if err != nil && r.loggedErrors.IsNew(withoutStack(err), now) {

@@ -3,6 +3,7 @@ package days
 import (
 	"flag"
 	"fmt"
+	"net/netip"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -92,6 +93,41 @@ func dialWhileStopping(t *testing.T, d dice, stopRouter func(*host)) {
 
 	require.Empty(t, w.faults)
 	requireMovedOnce(t, visitors, h)
+}
+
+// A router's last report keeps new clients away from its host. It places flows for a moment longer, and must then hash
+// them as its peers do.
+func TestStoppingRouterAgreesWithItsPeers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDice(1)
+		w := newWorld(d.fork(), t.TempDir())
+		w.webPolicy = nil
+		w.controlLag = 50 * time.Millisecond // So a router takes some time to stop.
+		// The peer may have to wait 10 ms for its next round, and as long for new pickers.
+		const peersDelay = 21 * time.Millisecond
+		w.begin(d)
+		stopping, peer := w.hosts[0], w.hosts[1]
+		var newcomers []*client
+		w.locked(func() {
+			for i := range byte(30) {
+				c := w.addClient(netip.AddrFrom4([4]byte{198, 18, 4, i}), d)
+				c.pause = time.Minute
+				newcomers = append(newcomers, c)
+				w.after(peersDelay, func() {
+					c.connectTo(stopping)
+					c.connectTo(peer)
+				})
+			}
+		})
+		restartRouter(stopping, d)
+		time.Sleep(5 * time.Second)
+		w.end()
+
+		require.Empty(t, w.faults)
+		for _, c := range newcomers {
+			require.Equal(t, 1, c.sessions, "the sessions of %v", c)
+		}
+	})
 }
 
 // After a takeover, the frames for a dead host reach its standby. If a repeated SYN went that way, the standby would serve

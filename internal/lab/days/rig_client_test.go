@@ -50,27 +50,33 @@ func (w *world) addClients(d dice) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := range early + late {
-		c := &client{
-			w:      w,
-			addr:   netip.AddrFrom4([4]byte{198, 18, 3, byte(i)}),
-			habits: d.fork(),
-			port:   uint16(10000 + d.IntN(40000)),
-		}
+		c := w.addClient(netip.AddrFrom4([4]byte{198, 18, 3, byte(i)}), d)
 		if i%2 == 0 {
-			c.conns = make(map[uint16]*conn)
 			c.keepOpen = oneOf(d, 0, 0, 20*time.Second)
 			c.pause = oneOf(d, 2*time.Second, 5*time.Second, 12*time.Second)
 		} else {
 			c.udpEntry = oneOf(d, w.hosts...)
 			c.pause = oneOf(d, 200*time.Millisecond, 2*time.Second, 12*time.Second)
 		}
-		w.clients[c.addr] = c
 		if i < early {
 			c.askAfter(d.seconds(0, 1))
 		} else {
 			c.askAfter(d.seconds(5, 60))
 		}
 	}
+}
+
+// addClient adds a TCP client that has planned no request. The caller holds the lock.
+func (w *world) addClient(addr netip.Addr, d dice) *client {
+	c := &client{
+		w:      w,
+		addr:   addr,
+		habits: d.fork(),
+		port:   uint16(10000 + d.IntN(40000)),
+		conns:  make(map[uint16]*conn),
+	}
+	w.clients[addr] = c
+	return c
 }
 
 func (c *client) isUDP() bool { return c.udpEntry != nil }
