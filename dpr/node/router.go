@@ -60,7 +60,7 @@ type router struct {
 	blocked         bool                 // no packets reach the router
 	bridged         bool                 // a frontend is on a bridge, so clients on its network may be this host's guests
 	ended           bool                 // Run is shutting down
-	isStopping      bool                 // the loop has ended, and the last report is on its way
+	isStopping      bool                 // the pickers are those of buildLastPickers
 
 	fillingTables fillingTables
 }

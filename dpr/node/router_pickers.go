@@ -110,6 +110,7 @@ func (r *router) updatePickers(now time.Time) (byNotices bool) {
 			someUseReports = true
 		}
 
+		// This comes after the verdicts, so that it moves no bound client, and promotes no backup.
 		takesNoNewClients := r.isStopping && snap.Persistent && outcome.HasEligiblePeer
 		if self := snap.Self(); takesNoNewClients && self >= 0 {
 			snap.Hosts[self].Flags |= lb.Draining
