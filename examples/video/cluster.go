@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -61,13 +60,7 @@ func startCluster(ctx context.Context, start starter, how setup, films []film) (
 func (c *cluster) states(ctx context.Context) (list []state, err error) {
 	for i := range hosts {
 		at := netip.AddrPortFrom(hostAddr(i), statePort)
-		st := state{}
-		client := c.client(at)
-		text, err := get(ctx, client, at, "")
-		client.CloseIdleConnections()
-		if err == nil {
-			err = json.Unmarshal(text, &st)
-		}
+		st, err := c.stateAt(ctx, at)
 		if err != nil {
 			return nil, fmt.Errorf("%v: %w", at, err)
 		}
@@ -76,14 +69,19 @@ func (c *cluster) states(ctx context.Context) (list []state, err error) {
 	return list, nil
 }
 
-// fileTimeout is how long a viewer waits for a file.
-const fileTimeout = 20 * time.Second
-
-// client returns an HTTP client that always connects to this port of a host.
-func (c *cluster) client(at netip.AddrPort) *http.Client {
-	return &http.Client{Timeout: fileTimeout, Transport: &http.Transport{
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return c.dial(ctx, at) },
-	}}
+// stateAt asks one host what it holds.
+func (c *cluster) stateAt(ctx context.Context, at netip.AddrPort) (st state, err error) {
+	conn, err := c.connect(ctx, at)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	text, err := conn.get(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	err = json.Unmarshal(text, &st)
+	return st, err
 }
 
 func (c *cluster) recordFailure(err error) {

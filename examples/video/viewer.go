@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
-	"net/http"
 	"net/netip"
 	"strings"
 	"sync"
@@ -47,7 +45,7 @@ func (a *audience) run(ctx context.Context) {
 		for _, c := range a.clusters {
 			viewers.Go(func() {
 				if err := a.watch(ctx, c, at, v); err != nil && ctx.Err() == nil {
-					c.recordFailure(fmt.Errorf("film %d: %w", v+1, err))
+					c.recordFailure(fmt.Errorf("film %d from %v: %w", v+1, at, err))
 				}
 			})
 		}
@@ -73,9 +71,12 @@ func (a *audience) chooseFilm() int {
 
 // watch plays a film as an HLS player does, and checks the content. To be turned away is no error.
 func (a *audience) watch(ctx context.Context, c *cluster, at netip.AddrPort, v int) error {
-	client := c.client(at)
-	defer client.CloseIdleConnections()
-	list, err := get(ctx, client, at, playlist)
+	conn, err := c.connect(ctx, at)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	list, err := conn.get(ctx, playlist)
 	if errors.Is(err, errUnavailable) {
 		c.lost.Add(1)
 		return nil
@@ -89,42 +90,18 @@ func (a *audience) watch(ctx context.Context, c *cluster, at netip.AddrPort, v i
 		if name == "" || name[0] == '#' {
 			continue
 		}
-		data, err := get(ctx, client, at, name)
+		data, err := conn.get(ctx, name)
 		if err != nil {
-			return err
+			return fmt.Errorf("%s: %w", name, err)
 		}
 		if !bytes.Equal(data, a.films[v][name]) {
-			return fmt.Errorf("%s from %v belongs to another film", name, at)
+			return fmt.Errorf("%s belongs to another film", name)
 		}
 		select {
 		case <-time.After(a.pace):
 		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
 	return nil
-}
-
-// errUnavailable says that a host cannot serve a request now.
-var errUnavailable = errors.New("unavailable")
-
-func get(ctx context.Context, c *http.Client, at netip.AddrPort, name string) ([]byte, error) {
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+at.String()+"/"+name, nil)
-	if err != nil {
-		return nil, err
-	}
-	response, err := c.Do(r)
-	if err != nil {
-		return nil, err
-	}
-	defer response.Body.Close()
-	data, err := io.ReadAll(response.Body)
-	switch {
-	case err != nil:
-		return nil, err
-	case response.StatusCode == http.StatusServiceUnavailable:
-		return nil, fmt.Errorf("%w: %s", errUnavailable, bytes.TrimSpace(data))
-	case response.StatusCode != http.StatusOK:
-		return nil, fmt.Errorf("%s: %s", response.Status, bytes.TrimSpace(data))
-	}
-	return data, nil
 }
