@@ -249,19 +249,37 @@ func TestStopResetsClientsOfSilentPeers(t *testing.T) {
 type caller struct {
 	calls, failed, hung atomic.Int64
 	dials               atomic.Int64
+	cutOff              atomic.Bool  // somebody else has closed or reset one of its connections
 	server              atomic.Value // who responded last
+	speaksHTTP2         bool
+}
+
+// A watchedConn notices when somebody else ends it. An http.Client hides that, since it dials again.
+type watchedConn struct {
+	net.Conn
+	cutOff *atomic.Bool
+}
+
+func (c watchedConn) Read(p []byte) (int, error)  { return c.watch(c.Conn.Read(p)) }
+func (c watchedConn) Write(p []byte) (int, error) { return c.watch(c.Conn.Write(p)) }
+
+func (c watchedConn) watch(n int, err error) (int, error) {
+	if err != nil && !errors.Is(err, net.ErrClosed) {
+		c.cutOff.Store(true)
+	}
+	return n, err
 }
 
 func (w *stopWorld) startCaller(t *testing.T, protocols *http.Protocols, server string, entries ...*host) *caller {
-	c := new(caller)
+	c := &caller{speaksHTTP2: protocols.UnencryptedHTTP2()}
 	transport := &http.Transport{Protocols: protocols, DialContext: func(ctx context.Context, _, _ string) (conn net.Conn, err error) {
 		c.dials.Add(1)
 		for _, h := range entries {
 			if conn, err = w.client.DialContext(ctx, "tcp", h.at(port).String()); err == nil {
-				break
+				return watchedConn{conn, &c.cutOff}, nil
 			}
 		}
-		return conn, err
+		return nil, err
 	}}
 	client := &http.Client{Transport: transport, Timeout: 8 * time.Second} // peers would take 11 s to give up the host
 	for range polls(t, "served by "+server) {
@@ -271,6 +289,7 @@ func (w *stopWorld) startCaller(t *testing.T, protocols *http.Protocols, server 
 		transport.CloseIdleConnections()
 	}
 	c.dials.Store(0)
+	c.cutOff.Store(false)
 	var calling sync.WaitGroup
 	calling.Go(func() {
 		for ; t.Context().Err() == nil; c.calls.Add(1) {
@@ -353,7 +372,12 @@ func TestStopWithLongHTTPConnections(t *testing.T) {
 				}
 				for _, c := range controls {
 					c.awaitCalls(t)
-					require.Zero(t, c.hung.Load()+c.failed.Load()+c.dials.Load())
+					require.Zero(t, c.hung.Load()+c.failed.Load())
+					require.False(t, c.cutOff.Load())
+					// With HTTP/1, net/http also dials again if a busy machine has delayed one of its writes by 50 ms.
+					if c.speaksHTTP2 {
+						require.Zero(t, c.dials.Load())
+					}
 				}
 			})
 		})
