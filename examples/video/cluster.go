@@ -35,7 +35,7 @@ type cluster struct {
 	broken []error // why films have broken off
 }
 
-// startCluster starts the hosts, and waits until each knows what all others hold.
+// startCluster starts the hosts, and waits until each knows what all others hold, and can send them viewers.
 func startCluster(ctx context.Context, start starter, how setup, films []film) (*cluster, error) {
 	dial, stop, err := start(ctx, how, films)
 	if err != nil {

@@ -52,7 +52,7 @@ type site struct {
 	states [hosts]state // of all hosts, nil until a host has answered; only run uses it
 
 	mu      sync.Mutex
-	ready   bool // all hosts have reported what they hold
+	ready   bool // all hosts have reported what they hold, and could get viewers; it stays true
 	films   map[int]film
 	viewers map[int]int // by film
 }
@@ -101,6 +101,8 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 		return err
 	}
 	go server.Serve(states)
+	// Peers send viewers as soon as this host listens. Without a list, they would assume that it holds all films.
+	s.node.Table().SetObjects(service, s.state().objects())
 	films, err := s.node.Listen(service)
 	if err != nil {
 		return err
@@ -246,9 +248,22 @@ func (s *site) exchangeStates(ctx context.Context) {
 		}
 		knowsAll = knowsAll && s.states[i] != nil
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.ready = knowsAll
+	if !s.isReady() && knowsAll && s.eligibleHosts() == hosts {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.ready = true
+	}
+}
+
+// eligibleHosts counts the hosts to which the router would send a viewer. At the start, a peer answers calls before it
+// is eligible.
+func (s *site) eligibleHosts() (count int) {
+	for _, h := range s.node.Status().Hosts {
+		if h.State == node.HostUp && h.Excluded[service] == "" {
+			count++
+		}
+	}
+	return count
 }
 
 // viewers returns the number of viewers of all films.
