@@ -51,7 +51,8 @@ func startCluster(ctx context.Context, start starter, how setup, films []film) (
 		select {
 		case <-time.After(period / 4):
 		case <-ctx.Done():
-			return nil, errors.Join(fmt.Errorf("the hosts did not start in time: %w", err), stop())
+			err = fmt.Errorf("%w while the hosts were starting: %w", context.Cause(ctx), err)
+			return nil, errors.Join(err, stop())
 		}
 	}
 }

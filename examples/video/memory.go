@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 )
@@ -14,6 +15,7 @@ func inMemory(_ context.Context, how setup, films []film) (dial dialer, stop fun
 	c := inmem.New(inmem.PerfectLink)
 	viewers, err := c.AddHost("viewers", netip.PrefixFrom(viewersAddr, 24), nil)
 	for i := 0; i < hosts && err == nil; i++ {
+		time.Sleep(period / hosts) // real hosts do not report in step either
 		err = addMemoryHost(c, i, how, films)
 	}
 	if err != nil {

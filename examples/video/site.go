@@ -52,7 +52,7 @@ type site struct {
 	states [hosts]state // of all hosts, nil until a host has answered; only run uses it
 
 	mu      sync.Mutex
-	ready   bool // all hosts have reported what they hold, and could get viewers; it stays true
+	ready   bool // set once all hosts have reported their films and are eligible; never cleared
 	films   map[int]film
 	viewers map[int]int // by film
 }
@@ -101,8 +101,6 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 		return err
 	}
 	go server.Serve(states)
-	// Peers send viewers as soon as this host listens. Without a list, they would assume that it holds all films.
-	s.node.Table().SetObjects(service, s.state().objects())
 	films, err := s.node.Listen(service)
 	if err != nil {
 		return err
@@ -248,22 +246,25 @@ func (s *site) exchangeStates(ctx context.Context) {
 		}
 		knowsAll = knowsAll && s.states[i] != nil
 	}
-	if !s.isReady() && knowsAll && s.eligibleHosts() == hosts {
+	if !s.isReady() && knowsAll && s.canRedirectToAll() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.ready = true
 	}
 }
 
-// eligibleHosts counts the hosts to which the router would send a viewer. At the start, a peer answers calls before it
-// is eligible.
-func (s *site) eligibleHosts() (count int) {
-	for _, h := range s.node.Status().Hosts {
-		if h.State == node.HostUp && h.Excluded[service] == "" {
-			count++
+// canRedirectToAll reports whether the router knows the films of each host, and may send it viewers. At the start, that
+// takes longer than the first call to a peer.
+func (s *site) canRedirectToAll() bool {
+	known := 0
+	for _, h := range s.node.Table().Snapshot(service).Hosts {
+		if h.Eligible() && len(h.Objects) > 0 {
+			known++
 		}
 	}
-	return count
+	// The table has only what hosts report. The router also excludes a peer until it has found a path to it.
+	isExcluded := func(h node.HostStatus) bool { return h.Excluded[service] != "" }
+	return known == hosts && !slices.ContainsFunc(s.node.Status().Hosts, isExcluded)
 }
 
 // viewers returns the number of viewers of all films.
