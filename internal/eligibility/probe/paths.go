@@ -72,6 +72,8 @@ type probeTarget struct {
 	completed uint32        // counts the handshakes of clients on the path
 	missed    uint64        // counts the peer's reports that were lost
 	handshake time.Duration // how long a new call's TCP handshake with the peer has taken; 0 without one
+
+	incarnation uint64 // changes with each restart of the peer's router
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
@@ -216,12 +218,10 @@ func (p *pathTable) setTargets(list []probeTarget) {
 
 // updateTarget gives a known path what the configuration and the reports say about it now.
 func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
-	isPeerBack := x.silent && !to.silent
-	if isPeerBack && x.best == nil {
-		// The probes that were lost during the silence say nothing about the path, so it counts as new.
-		x.hasResult = false
-		x.rounds = 0
-		p.outdated = true
+	hasEndedSilence := x.silent && !to.silent
+	hasRestarted := to.incarnation != x.incarnation
+	if hasEndedSilence || hasRestarted {
+		p.forgetLostProbes(x)
 	}
 	if !slices.Equal(x.services, to.services) {
 		p.outdated = true
@@ -231,6 +231,20 @@ func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
 	}
 	x.hasCompleted = to.completed != x.completed
 	x.probeTarget = to
+}
+
+// forgetLostProbes is for a path whose peer's router is back. The probes that it has missed say nothing about the path,
+// and bound clients would move if they made it look broken now.
+func (p *pathTable) forgetLostProbes(x *probedPath) {
+	for i := range x.candidates {
+		c := &x.candidates[i]
+		c.pending = min(c.pending, 1) // The last one keeps the path in each round, until a reply has come.
+	}
+	if x.best == nil { // The path looks broken already, so it counts as new.
+		x.hasResult = false
+		x.rounds = 0
+		p.outdated = true
+	}
 }
 
 func (p *pathTable) addPath(to probeTarget) {

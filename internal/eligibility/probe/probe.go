@@ -293,6 +293,8 @@ func (p *Prober) listTargetsAt(peer *cluster.Peer, w *wired, isInUse bool) (list
 				unused:    !isInUse,
 				missed:    m.Missed,
 				handshake: p.takeHandshake(m.Node),
+
+				incarnation: m.Incarnation,
 			})
 		}
 		list[i].services = append(list[i].services, path)

@@ -97,6 +97,42 @@ func TestInheritedPeerIsProbedWithItsFirstReport(t *testing.T) {
 	})
 }
 
+// With a long report period, a router can restart without ever seeming silent.
+func TestProbesThatAnAbsentRouterMissesDoNotCount(t *testing.T) {
+	for name, tt := range map[string]struct {
+		whileAway reports.State
+		restarts  uint64
+		isBroken  bool
+	}{
+		"it was silent":     {whileAway: reports.Stale},
+		"it has restarted":  {whileAway: reports.Up, restarts: 1},
+		"it was never away": {whileAway: reports.Up, isBroken: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(web)
+			f.report(offerOf("web", "192.0.2.2"))
+			f.table.setTargets(f.listTargets())
+			f.table.replyRounds(t, func(*probe) bool { return true })
+			loseRounds := func(n int) (isBroken bool) {
+				for range n {
+					f.table.setTargets(f.listTargets())
+					f.table.nextProbes(f.table.nextRound, f.logPath)
+				}
+				f.table.publish()
+				result, _ := f.Results().Evidence("b", "web", web.Addrs[0])
+				return result == eligibility.ProbeFailed
+			}
+
+			f.b.State = tt.whileAway
+			require.False(t, loseRounds(probeFall))
+			f.b.State = reports.Up
+			f.b.Incarnation += tt.restarts
+			require.Equal(t, tt.isBroken, loseRounds(1))
+			require.True(t, loseRounds(probeFall), "later losses count")
+		})
+	}
+}
+
 func TestWhatIsAssumedWithoutProbes(t *testing.T) {
 	for _, tt := range []struct {
 		cfg  Config

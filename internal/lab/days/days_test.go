@@ -130,6 +130,49 @@ func TestStoppingRouterAgreesWithItsPeers(t *testing.T) {
 	})
 }
 
+// A router that is away for some seconds misses its peers' probes. When it is back, these must not make its path look
+// broken, not even for the moment until the next probe gets its reply.
+func TestSlowRestartMovesNobody(t *testing.T) {
+	skip.Long(t, "it restarts routers at many moments")
+	for name, stop := range map[string]func(*host){
+		"stopped": (*host).stopRouter,
+		"killed":  (*host).killRouter,
+	} {
+		// Peers probe once a second, and the router returns at different moments between two probes.
+		for step := range 9 {
+			away := 2*time.Second + time.Duration(step)*250*time.Millisecond
+			t.Run(fmt.Sprint(name, " for ", away), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { dialAfterRestart(t, stop, away) })
+			})
+		}
+	}
+}
+
+// dialAfterRestart restarts a host's router. One of the host's TCP clients then dials all its peers again and again.
+func dialAfterRestart(t *testing.T, stopRouter func(*host), away time.Duration) {
+	d := newDice(1)
+	w := newWorld(d.fork(), t.TempDir())
+	w.hasOnlyTCP = true
+	w.lanLag = 15 * time.Millisecond // So clients come between a probe and its reply.
+	w.begin(d)
+	h := w.hosts[0]
+	visitor := w.planVisits(h, time.Minute, func(*client) {})[0]
+	stopRouter(h)
+	time.Sleep(away)
+	h.startRouter()
+	for end := time.Now().Add(time.Second); lasts(end); time.Sleep(10 * time.Millisecond) {
+		for _, peer := range w.hosts[1:] {
+			w.locked(func() { visitor.connectTo(peer) })
+		}
+	}
+	time.Sleep(2 * time.Second)
+	w.end()
+
+	require.Empty(t, w.faults)
+	require.Equal(t, 1, visitor.sessions)
+	require.Positive(t, w.redirectedTCP, "TCP connections were redirected")
+}
+
 // After a takeover, the frames for a dead host reach its standby. If a repeated SYN went that way, the standby would serve
 // it, and the client's next connection would go to its substitute.
 //

@@ -51,7 +51,7 @@ func (w *world) addClients(d dice) {
 	defer w.mu.Unlock()
 	for i := range early + late {
 		c := w.addClient(netip.AddrFrom4([4]byte{198, 18, 3, byte(i)}), d)
-		if i%2 == 0 {
+		if i%2 == 0 || w.hasOnlyTCP {
 			c.keepOpen = oneOf(d, 0, 0, 20*time.Second)
 			c.pause = oneOf(d, 2*time.Second, 5*time.Second, 12*time.Second)
 		} else {

@@ -101,6 +101,9 @@ func (h *host) startRouter() {
 			{Name: gameService, Port: gamePort, Proto: dpr.UDP, Policy: new(policies.RoundRobin), Persistence: h.w.udpPersistence},
 		},
 	}
+	if h.w.hasOnlyTCP {
+		cfg.Services = cfg.Services[:1]
+	}
 	for _, peer := range h.w.hosts {
 		cfg.Peers = append(cfg.Peers, peer.addr.String())
 	}

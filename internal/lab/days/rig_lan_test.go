@@ -30,7 +30,7 @@ func (w *world) runWire() {
 
 func (w *world) transmit(arrive func()) {
 	if !w.isOver {
-		w.wire <- frame{time.Now().Add(wireDelay), arrive}
+		w.wire <- frame{time.Now().Add(wireDelay + w.lanLag), arrive}
 	}
 }
 

@@ -23,6 +23,8 @@ type world struct {
 
 	mode           dpr.ForwardingMode
 	blocksTunnel   bool          // a firewall drops the tunnel's datagrams, so no replies can be relayed
+	hasOnlyTCP     bool          // so a new router need not listen for UDP sessions, and joins as soon as it has met its peers
+	lanLag         time.Duration // how much longer than wireDelay each frame takes
 	controlLag     time.Duration // the longest delay of a message on the control channel
 	webPolicy      lb.Policy     // nil for the default
 	webPersistence time.Duration
