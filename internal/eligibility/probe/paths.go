@@ -221,7 +221,7 @@ func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
 	hasEndedSilence := x.silent && !to.silent
 	hasRestarted := to.incarnation != x.incarnation
 	if hasEndedSilence || hasRestarted {
-		p.forgetLostProbes(x)
+		p.excuseLostProbes(x)
 	}
 	if !slices.Equal(x.services, to.services) {
 		p.outdated = true
@@ -233,12 +233,13 @@ func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
 	x.probeTarget = to
 }
 
-// forgetLostProbes is for a path whose peer's router is back. The probes that it has missed say nothing about the path,
-// and bound clients would move if they made it look broken now.
-func (p *pathTable) forgetLostProbes(x *probedPath) {
+// excuseLostProbes is called when a peer's router is back. The probes that this router has missed must not make the
+// path look broken now, or bound clients would move.
+func (p *pathTable) excuseLostProbes(x *probedPath) {
 	for i := range x.candidates {
 		c := &x.candidates[i]
-		c.pending = min(c.pending, 1) // The last one keeps the path in each round, until a reply has come.
+		// One stays pending, so that the path is probed in every round until a reply comes.
+		c.pending = min(c.pending, 1)
 	}
 	if x.best == nil { // The path looks broken already, so it counts as new.
 		x.hasResult = false

@@ -97,16 +97,19 @@ func TestInheritedPeerIsProbedWithItsFirstReport(t *testing.T) {
 	})
 }
 
-// With a long report period, a router can restart without ever seeming silent.
+// A router was away if it has been silent, or has restarted. With a long report period, it can restart without
+// ever seeming silent.
 func TestProbesThatAnAbsentRouterMissesDoNotCount(t *testing.T) {
 	for name, tt := range map[string]struct {
 		whileAway reports.State
 		restarts  uint64
+		rounds    int
 		isBroken  bool
 	}{
-		"it was silent":     {whileAway: reports.Stale},
-		"it has restarted":  {whileAway: reports.Up, restarts: 1},
-		"it was never away": {whileAway: reports.Up, isBroken: true},
+		"it was silent":          {whileAway: reports.Stale, rounds: probeFall},
+		"it was silent for long": {whileAway: reports.Stale, rounds: 2 * probeFall},
+		"it has restarted":       {whileAway: reports.Up, rounds: probeFall, restarts: 1},
+		"it was never away":      {whileAway: reports.Up, rounds: probeFall, isBroken: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFixture(web)
@@ -124,11 +127,11 @@ func TestProbesThatAnAbsentRouterMissesDoNotCount(t *testing.T) {
 			}
 
 			f.b.State = tt.whileAway
-			require.False(t, loseRounds(probeFall))
+			require.False(t, loseRounds(tt.rounds), "the router may still see this result when the peer is back")
 			f.b.State = reports.Up
 			f.b.Incarnation += tt.restarts
 			require.Equal(t, tt.isBroken, loseRounds(1))
-			require.True(t, loseRounds(probeFall), "later losses count")
+			require.True(t, loseRounds(fastProbes), "later losses count")
 		})
 	}
 }

@@ -104,7 +104,7 @@ func (r *Results) Evidence(peer, service string, frontend netip.Addr) (_ eligibi
 		switch {
 		case p.OK:
 			return eligibility.ProbePassed, ""
-		case p.hasResult:
+		case p.hasResult && p.Why != whyProbing: // Probes to a silent peer prove nothing.
 			return eligibility.ProbeFailed, p.Why
 		}
 	}

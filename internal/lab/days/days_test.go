@@ -156,11 +156,16 @@ func dialAfterRestart(t *testing.T, stopRouter func(*host), away time.Duration) 
 	w.lanLag = 15 * time.Millisecond // So clients come between a probe and its reply.
 	w.begin(d)
 	h := w.hosts[0]
-	visitor := w.planVisits(h, time.Minute, func(*client) {})[0]
+	visitors := w.planVisits(h, time.Minute, func(*client) {})
+	require.NotEmpty(t, visitors)
+	visitor := visitors[0]
 	stopRouter(h)
 	time.Sleep(away)
 	h.startRouter()
-	for end := time.Now().Add(time.Second); lasts(end); time.Sleep(10 * time.Millisecond) {
+	w.locked(func() { w.redirectedTCP = 0 })
+	const visits = 100
+	for range visits {
+		time.Sleep(10 * time.Millisecond)
 		for _, peer := range w.hosts[1:] {
 			w.locked(func() { visitor.connectTo(peer) })
 		}
@@ -170,7 +175,7 @@ func dialAfterRestart(t *testing.T, stopRouter func(*host), away time.Duration) 
 
 	require.Empty(t, w.faults)
 	require.Equal(t, 1, visitor.sessions)
-	require.Positive(t, w.redirectedTCP, "TCP connections were redirected")
+	require.GreaterOrEqual(t, w.redirectedTCP, visits*len(w.hosts[1:]), "the visitor's connections were redirected")
 }
 
 // After a takeover, the frames for a dead host reach its standby. If a repeated SYN went that way, the standby would serve
