@@ -168,6 +168,7 @@ func (p *portLedger) dialPort(network string, port int, to *host) (c *connection
 		require.Equal(p.t, open, c.hasOtherPort(), "%s from port %d to %s: %s sees %v", network, port, c.entry, c.server, c.seen)
 	}
 	p.open[serverPort{network, c.server, c.seen.Port()}] = true
+	p.noteAbandonedHandshake(c, serverPort{network, p.host(2).Name(), uint16(port)})
 	p.flows++
 	if c.isRedirected() {
 		p.redirected++
@@ -176,6 +177,15 @@ func (p *portLedger) dialPort(network string, port int, to *host) (c *connection
 		p.changed++
 	}
 	return c
+}
+
+// noteAbandonedHandshake is for a connection that a host without weight serves. That happens if h2 does not answer the
+// SYN in time, as in a flood. The port may then still be taken at h2, like that of a connection that has ended.
+func (p *portLedger) noteAbandonedHandshake(c *connection, atH2 serverPort) {
+	isLastResort := func(h *host) bool { return h.Name() == c.server && h.config["weight"] == "0" }
+	if _, isKnown := p.open[atH2]; !isKnown && slices.ContainsFunc(p.hosts, isLastResort) {
+		p.open[atH2] = false
+	}
 }
 
 // dialEach connects each of some ports to the hosts with the given numbers, and holds the connections.
