@@ -227,6 +227,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	for _, name := range []string{"while the router runs", "while the router is away"} {
 		t.Run(name, func(t *testing.T) {
 			e := newDeparture(t, adding(keys), "a", "b", "c")
+			e.keepNeighbourEntries()
 			require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 			standby := e.awaitTakeover()
 			kill := func() { standby.router.Kill() }
@@ -244,6 +245,17 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 			standby.awaitPeers(1)
 			e.requireReaches(newcomer)
 		})
+	}
+}
+
+// keepNeighbourEntries makes the client trust its neighbour entries for an hour, as many gateways do. Then only an
+// announcement can move it. By default, Linux gives up an entry 8 s after its last use if nobody confirms it, as when
+// the standby's router is away. It would then ignore an announcement of that IPv6 address.
+func (e *departure) keepNeighbourEntries() {
+	for _, family := range []string{"ipv4", "ipv6"} {
+		for _, timer := range []string{"delay_first_probe_time", "gc_stale_time"} {
+			require.NoError(e.t, e.client.SetSysctl("net."+family+".neigh.eth0."+timer, "3600"))
+		}
 	}
 }
 
