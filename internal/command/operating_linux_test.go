@@ -239,14 +239,29 @@ func (s *fourHosts) awaitPolicy(state string) {
 	}, limit, 10*time.Millisecond)
 }
 
+// logUntilJoined returns the first host's log, up to the line in which a peer joins. It leaves out the warnings that a
+// busy machine causes.
+func (s *fourHosts) logUntilJoined() string {
+	late := regexp.MustCompile(logtest.Late)
+	var log strings.Builder
+	for line := range strings.Lines(s.log.String()) {
+		if !late.MatchString(line) {
+			log.WriteString(line)
+		}
+		if strings.Contains(line, "host-joined") {
+			break
+		}
+	}
+	require.Contains(s.t, log.String(), "host-joined")
+	return log.String()
+}
+
 // outputOf returns the output of a command on the first host.
 func (s *fourHosts) outputOf(name, args string) string {
 	h := s.hosts[0]
 	switch name {
 	case "run":
-		begin, _, found := strings.Cut(s.log.String(), "host-joined")
-		require.True(s.t, found)
-		return s.log.String()[:len(begin)+strings.IndexByte(s.log.String()[len(begin):], '\n')+1]
+		return s.logUntilJoined()
 	case "check":
 		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, config.DefaultFile)
 	case "version":

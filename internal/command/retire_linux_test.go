@@ -151,7 +151,7 @@ func (e *departure) requireLeftAlone() {
 
 // After a clean stop nothing is pinned that would name the peers.
 func TestRemovedHostIsNotTakenOver(t *testing.T) {
-	logtest.Expect(t, logtest.Outage, "seed-unheard") // the only seed starts last, and is then removed
+	logtest.Expect(t, logtest.Outage)
 	t.Parallel()
 	for name, edit := range map[string]func(string) string{
 		"broadcast":     adding("cluster: blue\n" + keys),
@@ -248,14 +248,12 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	}
 }
 
-// keepNeighbourEntries makes the client trust its neighbour entries for an hour, as many gateways do. Then only an
-// announcement can move it. By default, Linux gives up an entry 8 s after its last use if nobody confirms it, as when
-// the standby's router is away. It would then ignore an announcement of that IPv6 address.
+// keepNeighbourEntries keeps the client from probing its neighbours, so that only announcements change its entries. By
+// default, Linux probes a stale entry 5 s after using it. Nobody replies while the standby's router is away, so the entry
+// would fail 3 s later. IPv6 ignores announcements for failed entries.
 func (e *departure) keepNeighbourEntries() {
 	for _, family := range []string{"ipv4", "ipv6"} {
-		for _, timer := range []string{"delay_first_probe_time", "gc_stale_time"} {
-			require.NoError(e.t, e.client.SetSysctl("net."+family+".neigh.eth0."+timer, "3600"))
-		}
+		require.NoError(e.t, e.client.SetSysctl("net."+family+".neigh.eth0.delay_first_probe_time", "3600"))
 	}
 }
 

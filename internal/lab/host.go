@@ -264,7 +264,7 @@ func (h *Host) awaitIPv6(iface string) error {
 }
 
 // ipv6Limit is far more than a kernel ever needed.
-const ipv6Limit = 10 * time.Second
+const ipv6Limit = time.Minute
 
 // awaitCarrier makes the kernel notice an interface's carrier now. By itself it would do so
 // within a second, and drop all packets until then.
