@@ -30,7 +30,7 @@ type callState struct {
 type job struct {
 	key       *flowtable.Key // of a parsed packet, like hash and service
 	hash      *uint64
-	service   *service // nil: the packet already has its verdict
+	service   *service // nil: the packet may be related to a flow, or already has its verdict
 	hdr       *header.Packet
 	shard     *flowtable.Shard // of the key, while it is locked
 	predicted prediction       // if so, hdr is filled in only if the flow does not expect the packet
@@ -40,6 +40,8 @@ type job struct {
 	seq       uint32           // of a predicted packet
 	idLen     uint8            // of a new QUIC flow; see FlowRecord.IDLen
 	route     route            // of a parsed packet, once it has its verdict
+
+	mayBeRelated bool // it is not addressed to a service's port, so the relatedHandler decides
 }
 
 // lockFlow locks the shard of a job's flow, and returns the flow's entry or nil. Each decision begins with it.

@@ -352,6 +352,30 @@ func TestFragmentsInOneBatch(t *testing.T) {
 	}
 }
 
+// Each connected socket of Linux numbers its datagrams by itself. So two flows of a client may use the same
+// identification, one after the other.
+func TestFragmentsWithAReusedIdentification(t *testing.T) {
+	for _, from := range []netip.AddrPort{client, client6} {
+		b := newFixture(t, dpr.Config{})
+		for i, host := range []string{"h2", "h3"} {
+			b.choose(host)
+			socket := netip.AddrPortFrom(from.Addr(), from.Port()+uint16(i))
+			var pkts []dpr.Packet
+			for _, f := range dprtest.Fragment(datagram(socket, 3000, dprtest.Options{ID: 0x1234}), 1300) {
+				pkts = append(pkts, packet(f))
+			}
+			b.Process(pkts, b.now)
+			var receivers []string
+			for _, p := range append(pkts, b.takeDeferred()...) {
+				if p.Verdict == dpr.ToPeer {
+					receivers = append(receivers, b.peerName(p.Peer))
+				}
+			}
+			require.Equal(t, []string{host, host, host}, receivers, "from %v", socket)
+		}
+	}
+}
+
 func TestNoRoomForAnError(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	for _, data := range [][]byte{
