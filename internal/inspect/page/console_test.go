@@ -194,16 +194,23 @@ func testConsoleEvents(t *testing.T, b *browser) {
 	require.Regexp(t, `(?s)h1: a report has another key.*h1: a host is back.*h1, h2, h4: a host is silent.*h1, h2: a host has joined`, all)
 }
 
-// From five tiles the console learns the right speed.
+// From five tiles the console learns the right speed. The page's clock advances only with a click, so the user's
+// reaction time does not depend on the machine.
 func testConsoleTry(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/"))
+	value[any](tab, `{
+		let now = performance.now()
+		performance.now = () => now
+		addEventListener('click', () => now += 164.4, {capture: true})
+	}; null`)
 	tab.pressTile("One switch")
 	for range 5 {
 		tab.pressTile("Here")
 	}
 	tab.awaitTitle("Five of five")
-	require.NotEqual(t, 1500, value[int](tab, "JSON.parse(localStorage.getItem('console')).scan"))
+	litFor := value[float64](tab, "JSON.parse(localStorage.getItem('console')).scan")
+	require.InDelta(t, 628.8, litFor, 0.01, "twice the reaction time, and 300 ms")
 	tab.pressTile("Begin")
 	tab.awaitTitle("4 of 4 hosts up")
 }
