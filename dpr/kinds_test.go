@@ -356,22 +356,27 @@ func TestFragmentsInOneBatch(t *testing.T) {
 // identification, one after the other.
 func TestFragmentsWithAReusedIdentification(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
-		b := newFixture(t, dpr.Config{})
-		for i, host := range []string{"h2", "h3"} {
-			b.choose(host)
-			socket := netip.AddrPortFrom(from.Addr(), from.Port()+uint16(i))
+		for _, batchSize := range []int{3, 6} { // a batch for each datagram, and one for both
+			b := newFixture(t, dpr.Config{})
 			var pkts []dpr.Packet
-			for _, f := range dprtest.Fragment(datagram(socket, 3000, dprtest.Options{ID: 0x1234}), 1300) {
-				pkts = append(pkts, packet(f))
-			}
-			b.Process(pkts, b.now)
-			var receivers []string
-			for _, p := range append(pkts, b.takeDeferred()...) {
-				if p.Verdict == dpr.ToPeer {
-					receivers = append(receivers, b.peerName(p.Peer))
+			for i, host := range []string{"h2", "h3"} {
+				b.choose(host)
+				socket := netip.AddrPortFrom(from.Addr(), from.Port()+uint16(i))
+				opening := packet(datagram(socket, 10, dprtest.Options{}))
+				b.Process([]dpr.Packet{opening}, b.now)
+				for _, f := range dprtest.Fragment(datagram(socket, 3000, dprtest.Options{ID: 0x1234}), 1300) {
+					pkts = append(pkts, packet(f))
 				}
 			}
-			require.Equal(t, []string{host, host, host}, receivers, "from %v", socket)
+			for batch := range slices.Chunk(pkts, batchSize) {
+				b.Process(batch, b.now)
+			}
+			var receivers []string
+			for _, p := range pkts {
+				require.Equal(t, dpr.ToPeer, p.Verdict)
+				receivers = append(receivers, b.peerName(p.Peer))
+			}
+			require.Equal(t, []string{"h2", "h2", "h2", "h3", "h3", "h3"}, receivers, "from %v, in batches of %d", from, batchSize)
 		}
 	}
 }
