@@ -235,8 +235,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 			if away {
 				kill()
 			}
-			require.NoError(t, e.lab.SetLosses(lab.Loss{TCPPort: 6080, To: []*lab.Host{e.addMachine()}}))
-			newcomer := e.hosts[len(e.hosts)-1]
+			newcomer := e.addMachine()
 			if !away {
 				e.requireReaches(newcomer)
 				kill()
@@ -257,14 +256,16 @@ func (e *departure) keepNeighbourEntries() {
 	}
 }
 
-// addMachine gives the leaver's addresses to a web server that has nothing to do with the cluster.
-func (e *departure) addMachine() *lab.Host {
+// addMachine gives the leaver's addresses to a web server that has nothing to do with the cluster. A firewall
+// drops what is sent to its port 6080.
+func (e *departure) addMachine() *siteHost {
 	host, err := e.lab.AddHost("new", netip.PrefixFrom(e.addrs[0], 24), netip.PrefixFrom(e.addrs[1], 64))
 	require.NoError(e.t, err)
+	require.NoError(e.t, e.lab.SetLosses(lab.Loss{TCPPort: 6080, To: []*lab.Host{host}}))
 	h := &siteHost{Host: host, t: e.t, local: httpClient(host)}
 	h.startNginx(skip.Without(e.t, "nginx"))
 	e.hosts, e.logs[h] = append(e.hosts, h), new(syncBuffer)
-	return host
+	return h
 }
 
 // requireReaches waits until the takeover has ended, and the client has been referred to a machine. From then
