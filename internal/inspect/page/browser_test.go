@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/cdproto/storage"
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
 
@@ -19,6 +20,9 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
+// patience is how long a test waits for the browser. Only a test that fails should wait that long.
+const patience = 2 * time.Minute
+
 // A browser is a headless Chromium.
 type browser struct{ ctx context.Context }
 
@@ -27,6 +31,7 @@ func newBrowser(t *testing.T, camera ...chromedp.ExecAllocatorOption) *browser {
 	t.Helper()
 	path := skip.Without(t, "chromium")
 	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(path), chromedp.NoSandbox,
+		chromedp.WSURLReadTimeout(patience),
 		chromedp.Flag("host-resolver-rules", "MAP *.example 127.0.0.1"),
 		chromedp.Flag("disable-features", "Translate,WebUIOmniboxPopup,WebUIOmniboxAimPopup")) // these take time, and are not needed
 	allocator, cancel := chromedp.NewExecAllocator(t.Context(), append(options, camera...)...)
@@ -61,6 +66,9 @@ func (b *browser) open(t *testing.T, width, height int64) *tab {
 	tab.do(chromedp.EmulateViewport(width, height))
 	_, err := chromedp.Call(ctx, emulation.SetFocusEmulationEnabled, emulation.SetFocusEmulationEnabledParams{Enabled: true})
 	require.NoError(t, err)
+	// An earlier test may have had the same port, and left its settings there.
+	_, err = chromedp.Call(ctx, storage.ClearDataForOrigin, storage.ClearDataForOriginParams{Origin: server.URL, StorageTypes: "local_storage"})
+	require.NoError(t, err)
 	return tab
 }
 
@@ -80,7 +88,7 @@ func (t *tab) wait(expression string) {
 	require.Eventually(t, func() bool {
 		holds, err := chromedp.Run(t.ctx, chromedp.Evaluate[bool]("!!("+expression+")"))
 		return err == nil && holds
-	}, 2*time.Minute, 50*time.Millisecond, expression)
+	}, patience, 50*time.Millisecond, expression)
 }
 
 // value returns the value of a JavaScript expression.

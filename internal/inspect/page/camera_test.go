@@ -41,7 +41,7 @@ func testPointer(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/"))
 	tab.awaitTitle("How do you want to work?")
-	tab.do(chromedp.KeyEvent(kb.ArrowDown), chromedp.KeyEvent(kb.Enter))
+	tab.pressTile("Camera, by pointer")
 	tab.awaitTitle("Press “Here”")
 	presses := tab.play(&video{seconds: 20, across: 3, down: 2, aim: along(stops)})
 	require.Len(t, presses, len(want))
@@ -241,8 +241,10 @@ func TestCamera(t *testing.T) {
 	(&video{seconds: 5, across: 6, down: 6, aim: leaning([]headPosition{{1.5, .5, 0}})}).write(t, file)
 	b := newBrowser(t, chromedp.Flag("use-fake-ui-for-media-stream", true), chromedp.Flag("use-fake-device-for-media-stream", "fps=30"),
 		chromedp.Flag("use-file-for-fake-video-capture", file))
-	tab := b.console(t, "steps", "{hold: 1500}")
-	tab.wait("document.querySelector('h1').textContent !== '4 of 4 hosts up'") // a busy machine may miss the direction of the lean
+	// The video plays in real time. So on a busy machine it may press any tile, even before the test sees the first screen.
+	tab := b.loadConsole(t, "steps", "{hold: 1500}")
+	tab.wait("document.querySelector('#board button')")
+	tab.wait("!['4 of 4 hosts up', 'That did not work'].includes(document.querySelector('h1').textContent)")
 }
 
 // If the user refuses the camera, the page says what to do, and all other inputs work.

@@ -13,14 +13,21 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// console opens the console with an input, and with settings in JavaScript.
+// console loads the console, and waits for its first screen.
 func (b *browser) console(t *testing.T, input, settings string) *tab {
+	t.Helper()
+	tab := b.loadConsole(t, input, settings)
+	tab.awaitTitle("4 of 4 hosts up")
+	return tab
+}
+
+// loadConsole opens the console with an input, and with settings in JavaScript.
+func (b *browser) loadConsole(t *testing.T, input, settings string) *tab {
 	t.Helper()
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/icon.svg"))
 	value[any](tab, "localStorage.setItem('console', JSON.stringify("+settings+"))")
 	tab.do(chromedp.Navigate(tab.url + "/console/?input=" + input + "#key=" + secret))
-	tab.awaitTitle("4 of 4 hosts up")
 	return tab
 }
 
@@ -202,7 +209,7 @@ func testConsoleTry(t *testing.T, b *browser) {
 	value[any](tab, `{
 		let now = performance.now()
 		performance.now = () => now
-		addEventListener('click', () => now += 164.4, {capture: true})
+		addEventListener('click', () => now += 164.4, {capture: true}) // A browser's clock has fractions of a millisecond.
 	}; null`)
 	tab.pressTile("One switch")
 	for range 5 {
@@ -210,7 +217,7 @@ func testConsoleTry(t *testing.T, b *browser) {
 	}
 	tab.awaitTitle("Five of five")
 	litFor := value[float64](tab, "JSON.parse(localStorage.getItem('console')).scan")
-	require.InDelta(t, 628.8, litFor, 0.01, "twice the reaction time, and 300 ms")
+	require.InDelta(t, 2*164.4+300, litFor, 0.01, "twice the reaction time plus 300 ms")
 	tab.pressTile("Begin")
 	tab.awaitTitle("4 of 4 hosts up")
 }

@@ -42,6 +42,8 @@ func testDashboard(t *testing.T, b *browser) {
 	require.Regexp(t, `^4 hosts up, \d+ connections$`, value[string](tab, "document.querySelector('#headline').textContent"))
 	require.True(t, value[bool](tab, "document.querySelector('#find').hidden"), "without the secret nobody asks for clients")
 
+	// Leave the page first. If only the key changed, it would reload itself after Navigate has returned.
+	tab.do(chromedp.Navigate(tab.url + "/icon.svg"))
 	tab.do(chromedp.Navigate(tab.url + "/#key=old"))
 	tab.wait("document.querySelector('#access').textContent.startsWith('Only figures are shown here')")
 
@@ -74,8 +76,7 @@ func testDashboardKeyboard(t *testing.T, b *browser) {
 	require.Empty(t, tab.requestedChanges(), "asks first")
 	tab.tabTo("Drain h3")
 	tab.do(chromedp.KeyEvent(kb.Enter))
-	tab.wait("document.querySelector('[data-state=draining]')")
-	require.Equal(t, "Gets nothing of web: it is draining.", value[string](tab, "document.querySelector('[data-state=draining] .why').textContent"))
+	tab.wait("document.querySelector('[data-state=draining] .why').textContent === 'Gets nothing of web: it is draining.'")
 	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
