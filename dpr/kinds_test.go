@@ -356,14 +356,14 @@ func TestFragmentsInOneBatch(t *testing.T) {
 // identification, one after the other.
 func TestFragmentsWithAReusedIdentification(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
-		for _, batchSize := range []int{3, 6} { // a batch for each datagram, and one for both
+		for _, batchSize := range []int{3, 6} { // a batch for each datagram, or one for both
 			b := newFixture(t, dpr.Config{})
+			// The first socket already has a flow to h2. The second will get one to h3.
+			b.choose("h2")
+			b.Process([]dpr.Packet{packet(datagram(from, 10, dprtest.Options{}))}, b.now)
+			b.choose("h3")
 			var pkts []dpr.Packet
-			for i, host := range []string{"h2", "h3"} {
-				b.choose(host)
-				socket := netip.AddrPortFrom(from.Addr(), from.Port()+uint16(i))
-				opening := packet(datagram(socket, 10, dprtest.Options{}))
-				b.Process([]dpr.Packet{opening}, b.now)
+			for _, socket := range []netip.AddrPort{from, netip.AddrPortFrom(from.Addr(), from.Port()+1)} {
 				for _, f := range dprtest.Fragment(datagram(socket, 3000, dprtest.Options{ID: 0x1234}), 1300) {
 					pkts = append(pkts, packet(f))
 				}
@@ -377,6 +377,7 @@ func TestFragmentsWithAReusedIdentification(t *testing.T) {
 				receivers = append(receivers, b.peerName(p.Peer))
 			}
 			require.Equal(t, []string{"h2", "h2", "h2", "h3", "h3", "h3"}, receivers, "from %v, in batches of %d", from, batchSize)
+			require.Empty(t, b.takeDeferred())
 		}
 	}
 }
