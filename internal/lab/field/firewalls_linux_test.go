@@ -75,10 +75,9 @@ var firewallSituations = []situation{
 				}
 				h1.shell("nft insert rule netdev guard out meta mark 0xca800015 accept")
 				// Probes have h1's own address, so they pass the rule, and only handshakes show that the link is unfit.
-				await(s.t, "h1 takes the tunnel", func() (string, bool) {
-					s.countRedirects(h1, 2, (*connection).Close)
-					return "", strings.Contains(h1.router.Output(), "mode-changed")
-				})
+				// While h1 was blocked, its probes may have chosen tunnel-and-back. Open connections then stall when h1
+				// changes to the link, and must go on once new clients have revealed the filter.
+				s.addClientsUntilLogged("mode-changed")
 			}
 			s.awaitRedirect(h1)
 			s.dialMany(h1, 12, s.hold)
@@ -213,6 +212,39 @@ var firewallSituations = []situation{
 // guardEgress is a script that makes eth0 drop the packets with another source than a host's own addresses.
 const guardEgress = `nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0
 	ip saddr != { 198.51.100.@, 192.0.2.@, 10.0.0.@ } drop; ip6 saddr != { 2001:db8:1::@, 2001:db8:9::@, fe80::/10, :: } drop; }; }'`
+
+// addClientsUntilLogged lets more and more clients dial h1, until its router logs an event. No client waits for
+// another. Each keeps using its connection until then, and none may fail.
+func (s *site) addClientsUntilLogged(event string) {
+	s.t.Helper()
+	h1 := s.host(1)
+	ctx, stop := context.WithCancel(s.t.Context())
+	defer stop()
+	runClient := func() error {
+		c, err := s.dial(h1)
+		if err != nil {
+			return err
+		}
+		defer c.Close()
+		for {
+			if err := c.exchange(); err != nil || ctx.Err() != nil {
+				return err
+			}
+			time.Sleep(200 * time.Millisecond)
+		}
+	}
+	var results []chan error
+	await(s.t, "h1 logs "+event, func() (string, bool) {
+		result := make(chan error, 1)
+		results = append(results, result)
+		go func() { result <- runClient() }()
+		return "", strings.Contains(h1.router.Output(), event)
+	})
+	stop()
+	for _, result := range results {
+		require.NoError(s.t, <-result)
+	}
+}
 
 // closeToDatagrams makes h2's firewall close a UDP service at an address.
 func closeToDatagrams(verdict, frontend string) func(*site) {
