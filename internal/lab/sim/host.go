@@ -14,6 +14,8 @@ type conn struct {
 	work     time.Duration // the service time that is needed at speed 1
 	detour   time.Duration // what each way through its entry host takes, if that is at another site
 	later    []Request
+	idleAt   time.Duration // when it stops being active, or 0 while it has a request
+	isIdle   bool
 	server   int32
 	balancer int32
 	next     int32 // the next one in a queue
@@ -42,7 +44,9 @@ type host struct {
 	incarnation uint32 // counts its deaths, to recognize events from before the last
 	conns       atomic.Int32
 	waiting     atomic.Int32     // requests without a response; unlike a router, the simulator counts them however old they are
-	idle        []int32          // the connections that have had their last response, oldest first
+	idle        atomic.Int32     // connections that are not active
+	sockets     int32            // what is left of Scenario.Sockets
+	keptAlive   []int32          // the connections that have had their last response, oldest first
 	table       *reports.Table   // makes its reports; in some views it hears others too
 	notices     *reports.Notices // nil if the scenario has none
 	lastCount   uint32           // the count in its last report
