@@ -9,13 +9,28 @@ import (
 
 // A probe is a SYN by which a host tests a path to a peer. The peer's router replies to it with a reset, so its
 // firewall and its servers never see it. The two lowest bits of its source port are its dpr.ForwardingMode. Clients use
-// these ports, too, but a probe comes from an address of its host, and has a window of its own.
+// these ports, too, but a probe comes from an address of its host or from ForeignSource, and has a window of its own.
 const (
 	// FirstProbePort is the first of the ports that probes come from, and ProbePortCount is their number.
 	FirstProbePort = 4096
 	ProbePortCount = 4096
 	// ProbeWindow is the TCP window of probes and of their replies.
 	ProbeWindow = 0xca81
+)
+
+// ForeignSource returns the address that stands for a client of a frontend in probes. No machine has it, so it is as
+// foreign to every source filter as a client's, and no switch learns anything wrong from it. For IPv4 it is the dummy
+// address of RFC 7600, and for IPv6 it is in the dummy prefix of RFC 9780.
+func ForeignSource(frontend netip.Addr) netip.Addr {
+	if frontend.Is4() {
+		return foreignSource4
+	}
+	return foreignSource6
+}
+
+var (
+	foreignSource4 = netip.MustParseAddr("192.0.0.8")
+	foreignSource6 = netip.MustParseAddr("100:0:0:1::8")
 )
 
 // IsProbePort reports whether probes come from the port.

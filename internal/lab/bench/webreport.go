@@ -29,6 +29,10 @@ Most scenarios with a target run five times, and the tables show the medians. Th
 
 `
 
+const evaluationUserspace = `With routers in user space, "8 hosts, one" needs three quarters of this machine. Its median therefore varies widely from run to run, with whatever else the machine does.
+
+`
+
 const evaluationSites = `## Rented machines
 
 Here each of three hosts has a subnet of its own, behind a source filter, so replies return through the entry host. Service times vary by half. *Without prices* is the policy ` + "`least-connections:price=ignore`. With `zipf:s=1.6`" + `, two thirds of the clients dial one host.
@@ -141,7 +145,7 @@ func (s *webStudy) targets() (rows [][]string) {
 			}
 			rows = append(rows, []string{
 				s.label(c) + ": " + what, "≤ " + formatNumber(limit), formatNumber(got.median()),
-				formatNumber(slices.Min(got)) + " to " + formatNumber(slices.Max(got)), formatMet(got.median() <= limit),
+				got.formatRange(), formatMet(got.median() <= limit),
 			})
 		}
 		ratio := func(rival string, of func(sim.Result) float64) samples {
@@ -170,9 +174,13 @@ func (s *webStudy) targets() (rows [][]string) {
 	return rows
 }
 
+func (s samples) formatRange() string {
+	return formatNumber(slices.Min(s)) + " to " + formatNumber(slices.Max(s))
+}
+
 // writeUserspace writes the table that compares the routers in user space with HAProxy.
 func (e *evaluation) writeUserspace(b *bytes.Buffer) {
-	t := newTable(byTUN+" ÷ "+byHAProxy, nil, []string{"median", "99th percentile", "CPU"})
+	lines := [][]string{{byTUN + " ÷ " + byHAProxy, "median", "in all runs", "99th percentile", "CPU"}}
 	for s, c := range e.listedCells() {
 		if !c.Scenario.Userspace {
 			continue
@@ -181,9 +189,15 @@ func (e *evaluation) writeUserspace(b *bytes.Buffer) {
 			return extract(c.Got[byTUN], of).dividedBy(extract(c.Got[byHAProxy], of))
 		}
 		cpu := extract(c.Costs[byTUN], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf))
-		t.addRow(s.label(c), ratio(medianOf), ratio(p99Of), cpu)
+		medians := ratio(medianOf)
+		lines = append(lines, []string{
+			s.label(c), formatNumber(medians.median()), medians.formatRange(), formatNumber(ratio(p99Of).median()), formatNumber(cpu.median()),
+		})
 	}
-	t.write(b)
+	if len(lines) > 1 {
+		writeTable(b, lines)
+		b.WriteString(evaluationUserspace)
+	}
 }
 
 // cost returns the medians of a balancer's costs.

@@ -64,7 +64,7 @@ func testEvaluation(t *testing.T, short bool) {
 	require.NoError(t, rewriteEvaluation(&options{from: saved, out: out}))
 	text, err := os.ReadFile(filepath.Join(out, "EVALUATION.md"))
 	require.NoError(t, err)
-	require.Regexp(t, `(?s)in user space ÷ HAProxy.*8 hosts, one .*Downloads +\|( +1.00 \|){3}`, string(text))
+	require.Regexp(t, `(?s)in user space ÷ HAProxy.*8 hosts, one .*Downloads +\| +1.00 \| +1.00 to 1.00 \|( +1.00 \|){2}`, string(text))
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
 	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
 	require.Regexp(t, `(?s)HAProxy in HTTP mode.*Reload, HTTP/1.1 +\|( +200 \|){5}`, string(text))
