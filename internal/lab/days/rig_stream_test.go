@@ -37,7 +37,7 @@ func (p *process) dial(ctx context.Context, to netip.AddrPort) (conn net.Conn, e
 // shakeHands returns neither a connection nor an error if a packet is lost.
 func (p *process) shakeHands(to netip.Addr) (net.Conn, error) {
 	peer := p.w.reach(p.kernel, to)
-	if peer == nil || p.w.reach(peer, p.addr()) == nil {
+	if peer == nil || peer.host.isDeaf || p.w.reach(peer, p.addr()) == nil {
 		return nil, nil
 	}
 	if peer.router == nil {
