@@ -9,7 +9,7 @@ import (
 )
 
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
-// [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
+// [Remove] would end. If the router still runs or was killed, the redirected ones that have just ended count, too.
 func CountLeftoverFlows() (flows int, err error) {
 	err = withLeftoverFlows(func(served []dpr.FlowKey, others int, sockets *network.Sockets) error {
 		states, err := sockets.SocketStates(served)

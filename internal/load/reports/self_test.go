@@ -25,10 +25,10 @@ func TestOwnReport(t *testing.T) {
 	www.Store(12)
 	mail.Store(-3)
 	want := Report{
-		ID: "h1", Incarnation: 5, Seq: 1, Weight: defaultWeight, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
+		ID: "h1", Incarnation: 5, Seq: 1, Weight: DefaultWeight, Node: node(1), Frontends: []netip.Addr{node(1).Addr()},
 		Resources: UnknownResources,
 		Services: []ServiceReport{
-			{ID: HashService("www"), Conns: 12, Weight: defaultWeight, Healthy: true, Uptime: 1},
+			{ID: HashService("www"), Conns: 12, Weight: DefaultWeight, Healthy: true, Uptime: 1},
 			{ID: HashService("mail")}, // a count is never negative
 		},
 	}
@@ -68,7 +68,7 @@ func TestWeights(t *testing.T) {
 		host, service *int
 		want          uint16
 	}{
-		{nil, nil, defaultWeight},
+		{nil, nil, DefaultWeight},
 		{new(1), nil, 1},
 		{new(40), nil, 40},
 		{new(40), new(3), 3},

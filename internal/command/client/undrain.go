@@ -1,0 +1,177 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+func undrainCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "undrain [HOST]",
+		Short: "Let a host take new connections again; default: this one",
+		Args:  cli.ArgCount(0, 1),
+		Long: `End the drain of a host, and those of all its services. With --service, end only the drain of that service.
+With --wait, the drain ends only once each server counts as healthy, and has passed a check that began after
+this command. Services of weight 0 are skipped. The command then succeeds as soon as all running peers know of
+that. Otherwise it fails with the reason, and the host stays drained.`,
+	}
+	findTarget := targetFlags(cmd)
+	wait := cmd.Flags().Bool("wait", false, "wait until its servers pass their checks, and then until its peers know")
+	timeout := cmd.Flags().Duration("timeout", time.Minute, "with --wait: wait at most this long for the checks")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		t, err := findTarget(args, status.Drain{})
+		if err != nil {
+			return err
+		}
+		var h *inspect.Host
+		if *wait {
+			h, err = t.undrainWhenHealthy(cmd.Context(), *timeout)
+		} else {
+			h, err = t.set(cmd.Context(), status.Drain{})
+		}
+		if err == nil {
+			fmt.Fprintln(sanitizer{cmd.OutOrStdout()}, t.describeUndrained(h))
+		}
+		return err
+	}
+	return cmd
+}
+
+// describeUndrained says whether the target takes connections, now that its drain has ended.
+func (t drainTarget) describeUndrained(h *inspect.Host) string {
+	var obstacles []string
+	for _, x := range h.Exclusions {
+		if x.Host == h.ID && t.includes(x.Service) {
+			obstacles = append(obstacles, fmt.Sprintf("It gets no new connections of %s now: %s.", x.Service, x.Why))
+		}
+	}
+	if len(obstacles) == 0 {
+		return t.String() + " takes connections again."
+	}
+	return t.String() + " is not drained. " + strings.Join(obstacles, " ")
+}
+
+const (
+	undrainPollInterval = 250 * time.Millisecond
+	// peersTimeout is how long the peers have to learn that a drain has ended. It allows for a router's restart.
+	peersTimeout = 10 * time.Second
+)
+
+// undrainWhenHealthy is "undrain --wait". It returns the host's view afterwards.
+func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Duration) (*inspect.Host, error) {
+	began := time.Now()
+	var before *inspect.Host
+	err := retry(ctx, timeout, func() (err error) {
+		waited := time.Since(began) // before the call, so that its delay cannot make an old check look new
+		if before, err = t.view(ctx); err != nil {
+			return err
+		}
+		return t.checkServers(before, waited)
+	})
+	if err != nil {
+		return nil, fmt.Errorf("the drain of %s was not ended: %w", t, err)
+	}
+
+	after, err := t.set(ctx, status.Drain{})
+	if err == nil {
+		err = retry(ctx, peersTimeout, func() error { return t.checkPeers(ctx, before) })
+	}
+	if err == nil {
+		return after, nil
+	}
+	restoring, cancel := context.WithTimeout(context.WithoutCancel(ctx), peersTimeout)
+	defer cancel()
+	if failure := t.restore(restoring, before.Drains()); failure != nil {
+		return nil, fmt.Errorf("the drain of %s may have ended, although %w: it could not be restored: %w", t, err, failure)
+	}
+	return nil, fmt.Errorf("%s is as drained as before: %w", t, err)
+}
+
+// retry calls check until it succeeds, or until the time is up. It returns the last result.
+func retry(ctx context.Context, timeout time.Duration, check func() error) error {
+	deadline := time.Now().Add(timeout)
+	for {
+		err := check()
+		if err == nil || time.Now().After(deadline) || !cadence.Sleep(ctx, undrainPollInterval) {
+			return err
+		}
+	}
+}
+
+// awaits reports whether "undrain --wait" waits for one of a host's services.
+func (t drainTarget) awaits(h *inspect.Host, service string) bool {
+	return t.includes(service) && h.Services[service].Weight > 0
+}
+
+// checkServers returns nil if the target's servers are healthy, and have each passed a check that is at most so old.
+func (t drainTarget) checkServers(h *inspect.Host, maxAge time.Duration) error {
+	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
+		if !t.awaits(h, name) {
+			continue
+		}
+		switch s := h.Services[name]; {
+		case h.CheckErrors[name] != "":
+			return fmt.Errorf("the server of %s fails its check: %s", name, h.CheckErrors[name])
+		case s.PassedCheckAge == nil || *s.PassedCheckAge > maxAge.Seconds():
+			return fmt.Errorf("the server of %s has had no new check yet: wait longer with --timeout", name)
+		case !s.Healthy:
+			return fmt.Errorf("the server of %s has not yet passed enough checks in a row: wait longer with --timeout", name)
+		}
+	}
+	return nil
+}
+
+// outdatedReasons are those for which a peer avoids a host until it has the host's latest report, and has probed it.
+var outdatedReasons = []eligibility.Reason{
+	eligibility.Draining, eligibility.NoWeight, eligibility.Stale, eligibility.Joining, eligibility.Unprobed,
+	eligibility.Unhealthy, eligibility.Unchecked, eligibility.TimedOut,
+}
+
+// checkPeers returns nil if all running hosts know that the target is back. target is its host's view.
+func (t drainTarget) checkPeers(ctx context.Context, target *inspect.Host) error {
+	var v inspect.Cluster
+	if err := t.Do(ctx, "GET", "/api/cluster", nil, &v); err != nil {
+		return err
+	}
+	for _, h := range v.Hosts {
+		mustRespond := h.State == reports.Up.String() || h.ID == t.host
+		if mustRespond && h.Error != "" {
+			return fmt.Errorf("%s cannot confirm the change: %s", h.ID, h.Error)
+		}
+		for _, x := range h.Exclusions {
+			isAboutTarget := x.Host == t.host && !x.Frontend.IsValid() && t.awaits(target, x.Service)
+			if isAboutTarget && slices.Contains(outdatedReasons, eligibility.Reason(x.Reason)) {
+				return errors.New(x.Sentence(h.ID))
+			}
+		}
+	}
+	return nil
+}
+
+// restore gives the target the drains that its host had.
+func (t drainTarget) restore(ctx context.Context, former status.Drains) (err error) {
+	if len(t.services) == 0 && former.Drain != (status.Drain{}) {
+		_, err = t.set(ctx, former.Drain)
+	}
+	for name, what := range former.Services {
+		if t.includes(name) {
+			_, failure := drainTarget{Client: t.Client, host: t.host, services: []string{name}}.set(ctx, what)
+			err = errors.Join(err, failure)
+		}
+	}
+	return err
+}

@@ -1,0 +1,11 @@
+//go:build !linux
+
+package daemon
+
+import (
+	"context"
+
+	"github.com/carom-dpr/carom/internal/command/config"
+)
+
+func checkUnitCanRead(context.Context, *config.Settings) error { return nil }
