@@ -14,8 +14,8 @@ type Work struct {
 	//   - Its TCP handshake.
 	//   - Any data of its server, while it is younger than YoungTime.
 	//   - A packet of its server with more than MaxMessageLen bytes of data, which is a part of a download. With TCP, that
-	//     packet must answer a request, or the connection must still be active. So an old WebSocket stays idle if it gets
-	//     a large message now and then.
+	//     packet must follow a request within YoungTime, or the connection must still be active. So an old WebSocket stays
+	//     idle if it gets a large message now and then.
 	//
 	// Active is TooMany if the datapath has no room to count them all.
 	Active int
