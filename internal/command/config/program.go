@@ -27,6 +27,12 @@ func checkProgram(path string) error {
 	return err
 }
 
+// addProgram records a program that the router is to run.
+func (d *document) addProgram(key, file string) {
+	d.programs = append(d.programs, file)
+	d.warnOfWriters(key, file)
+}
+
 // warnOfWriters warns if other users can change a program or what it obeys, or put another file in its place. They
 // could then act as the router's user, who can read the cluster's key.
 func (d *document) warnOfWriters(key, file string) {

@@ -16,9 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 )
 
-// checkUnitCanRead returns an error if the user of the installed systemd unit cannot read a file that the router needs.
-// Root, who runs the check, can read them all. In doubt it finds nothing wrong.
-func checkUnitCanRead(ctx context.Context, s *config.Settings) error {
+// checkUnitHasAccess returns an error if the user of the installed systemd unit cannot read a file that the router
+// needs, or cannot run one of its programs. Root, who runs the check, can do both. In doubt it finds nothing wrong.
+func checkUnitHasAccess(ctx context.Context, s *config.Settings) error {
 	files := s.KeyFiles()
 	switch {
 	case os.Geteuid() != 0:
@@ -32,11 +32,20 @@ func checkUnitCanRead(ctx context.Context, s *config.Settings) error {
 	if credential == nil {
 		return nil
 	}
-	for _, file := range files {
-		test := exec.CommandContext(ctx, "test", "-r", file) // So the kernel decides, also by folders and ACLs.
+	isDenied := func(access, file string) bool {
+		test := exec.CommandContext(ctx, "test", access, file) // So the kernel decides, also by folders and ACLs.
 		test.SysProcAttr = &syscall.SysProcAttr{Credential: credential}
-		if failure, hasRun := errors.AsType[*exec.ExitError](test.Run()); hasRun && failure.Exited() {
+		failure, hasRun := errors.AsType[*exec.ExitError](test.Run())
+		return hasRun && failure.Exited()
+	}
+	for _, file := range files {
+		if isDenied("-r", file) {
 			return fmt.Errorf("carom.service runs as the user %s, who cannot read %s: run \"chown %[1]s %[2]s\", and let that user enter its folder", name, file)
+		}
+	}
+	for _, file := range s.Programs() {
+		if isDenied("-x", file) {
+			return fmt.Errorf("carom.service runs as the user %s, who cannot run %s: run \"chmod a+rx %[2]s\", and let that user enter its folder", name, file)
 		}
 	}
 	return nil

@@ -8,4 +8,4 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 )
 
-func checkUnitCanRead(context.Context, *config.Settings) error { return nil }
+func checkUnitHasAccess(context.Context, *config.Settings) error { return nil }
