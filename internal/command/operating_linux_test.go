@@ -264,6 +264,8 @@ func (s *fourHosts) outputOf(name, args string) string {
 		return s.logUntilJoined()
 	case "check":
 		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, config.DefaultFile)
+	case "reload":
+		return strings.ReplaceAll(h.command(args), h.config, config.DefaultFile)
 	case "version":
 		return h.mustCall(args)
 	case "remove": // only forget may follow

@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps its old configuration, since the new one is invalid"
       - alert: CaromDrainForgotten
-        expr: carom_state{state="draining"} == 1
+        expr: carom_state{state="draining"} == 1 or carom_service_drained == 1
         for: 1d
         labels: {severity: info}
         annotations:

@@ -74,31 +74,57 @@ const (
 // undrainWhenHealthy is "undrain --wait". It returns the host's view afterwards.
 func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Duration) (*inspect.Host, error) {
 	began := time.Now()
-	var before *inspect.Host
-	err := retry(ctx, timeout, func() (err error) {
+	first, err := t.view(ctx)
+	if err != nil {
+		return nil, err
+	}
+	former := t.drainsAt(first)
+
+	var latest *inspect.Host
+	err = retry(ctx, timeout, func() (err error) {
 		waited := time.Since(began) // before the call, so that its delay cannot make an old check look new
-		if before, err = t.view(ctx); err != nil {
+		if latest, err = t.view(ctx); err != nil {
 			return err
 		}
-		return t.checkServers(before, waited)
+		return t.checkServers(latest, waited)
 	})
-	if err != nil {
+	switch {
+	case err != nil && len(former) == 0:
+		return nil, fmt.Errorf("%s was not drained, and %w", t, err)
+	case err != nil:
 		return nil, fmt.Errorf("the drain of %s was not ended: %w", t, err)
 	}
+	if current := t.drainsAt(latest); len(current) > 0 && !maps.Equal(current, former) {
+		return nil, fmt.Errorf("the drain of %s was not ended, since somebody has changed it meanwhile: see \"carom status\"", t)
+	}
 
-	after, err := t.set(ctx, status.Drain{})
+	_, err = t.set(ctx, status.Drain{})
 	if err == nil {
-		err = retry(ctx, peersTimeout, func() error { return t.checkPeers(ctx, before) })
+		err = retry(ctx, peersTimeout, func() error { return t.checkPeers(ctx, latest) })
 	}
 	if err == nil {
-		return after, nil
+		return t.view(ctx)
 	}
 	restoring, cancel := context.WithTimeout(context.WithoutCancel(ctx), peersTimeout)
 	defer cancel()
-	if failure := t.restore(restoring, before.Drains()); failure != nil {
+	if failure := t.restore(restoring, former); failure != nil {
 		return nil, fmt.Errorf("the drain of %s may have ended, although %w: it could not be restored: %w", t, err, failure)
 	}
 	return nil, fmt.Errorf("%s is as drained as before: %w", t, err)
+}
+
+// wholeHost stands for a service's name in the result of drainsAt.
+const wholeHost = ""
+
+// drainsAt returns those of a host's drains that an undrain of the target would end, by service.
+func (t drainTarget) drainsAt(h *inspect.Host) map[string]status.Drain {
+	all := h.Drains()
+	found := all.Services
+	maps.DeleteFunc(found, func(name string, _ status.Drain) bool { return !t.includes(name) })
+	if len(t.services) == 0 && all.Drain != (status.Drain{}) {
+		found[wholeHost] = all.Drain
+	}
+	return found
 }
 
 // retry calls check until it succeeds, or until the time is up. It returns the last result.
@@ -162,16 +188,23 @@ func (t drainTarget) checkPeers(ctx context.Context, target *inspect.Host) error
 	return nil
 }
 
-// restore gives the target the drains that its host had.
-func (t drainTarget) restore(ctx context.Context, former status.Drains) (err error) {
-	if len(t.services) == 0 && former.Drain != (status.Drain{}) {
-		_, err = t.set(ctx, former.Drain)
+// restore gives the target its former drains again, except where somebody has made a newer one.
+func (t drainTarget) restore(ctx context.Context, former map[string]status.Drain) error {
+	h, err := t.view(ctx)
+	if err != nil {
+		return err
 	}
-	for name, what := range former.Services {
-		if t.includes(name) {
-			_, failure := drainTarget{Client: t.Client, host: t.host, services: []string{name}}.set(ctx, what)
-			err = errors.Join(err, failure)
+	current := t.drainsAt(h)
+	for name, what := range former {
+		if _, isDrained := current[name]; isDrained {
+			continue
 		}
+		part := drainTarget{Client: t.Client, host: t.host}
+		if name != wholeHost {
+			part.services = []string{name}
+		}
+		_, failure := part.set(ctx, what)
+		err = errors.Join(err, failure)
 	}
 	return err
 }
