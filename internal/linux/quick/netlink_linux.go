@@ -9,8 +9,8 @@ type Netlink struct {
 	isQuick     bool // for the latest request and its responses
 }
 
-// Send is like unix.Write. isLookup says that the request only reads a few entries of a table. The kernel answers such a
-// request at once, while a change or a long listing may take a while, or wait for another program's.
+// Send is like unix.Write. isLookup says that the request only reads one entry, or a table of a small fixed size.
+// The kernel answers such a request at once. A change or a long listing may take a while, or wait for another program's.
 func (n *Netlink) Send(fd int, request []byte, isLookup bool) (err error) {
 	n.isQuick = isLookup && n.hasLookedUp // The first lookup may wait until the kernel has loaded a module.
 	n.hasLookedUp = n.hasLookedUp || isLookup
