@@ -98,19 +98,19 @@ func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Durati
 		return nil, fmt.Errorf("the drain of %s was not ended, since somebody has changed it meanwhile: see \"carom status\"", t)
 	}
 
-	_, err = t.set(ctx, status.Drain{})
+	after, err := t.set(ctx, status.Drain{})
 	if err == nil {
 		err = retry(ctx, peersTimeout, func() error { return t.checkPeers(ctx, latest) })
 	}
 	if err == nil {
-		return t.view(ctx)
+		return after, nil
 	}
 	restoring, cancel := context.WithTimeout(context.WithoutCancel(ctx), peersTimeout)
 	defer cancel()
 	if failure := t.restore(restoring, former); failure != nil {
 		return nil, fmt.Errorf("the drain of %s may have ended, although %w: it could not be restored: %w", t, err, failure)
 	}
-	return nil, fmt.Errorf("%s is as drained as before: %w", t, err)
+	return nil, fmt.Errorf("the undrain of %s was taken back: %w", t, err)
 }
 
 // wholeHost stands for a service's name in the result of drainsAt.
