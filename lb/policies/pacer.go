@@ -23,9 +23,6 @@ func (p *pacer) limitTo(share float64, burst int64) pace {
 	return pace{pacer: p, interval: int64(pickUnits / share), burst: burst}
 }
 
-// allows reports whether the host may get a connection at a time.
-func (p pace) allows(at int64) bool { return p.pacer.next.Load() <= p.horizon(at) }
-
 // take counts a connection, if the pace allows it. It refuses if another goroutine counts one at the same moment.
 func (p pace) take(at int64) bool {
 	due := p.pacer.next.Load()
