@@ -6,7 +6,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // An Exclusion says why this host gives no new connections of a service to a peer, or to itself.
@@ -22,6 +24,25 @@ type Exclusion struct {
 	Why string `json:"why"`
 	// Fault says that an operator should look into it. Other exclusions are intended, or end by themselves.
 	Fault bool `json:"fault"`
+}
+
+// ExcludeUnjudged adds an exclusion for each peer that has come to offer a service since the last verdicts. The policy
+// does not know such a peer yet, so it must not look usable. judged has the reports that those verdicts went by.
+func ExcludeUnjudged(list []Exclusion, service string, members []reports.Member, judged map[string]reports.Member) []Exclusion {
+	isCandidate := func(m reports.Member) bool {
+		return m.State != reports.Down && frontends.FindService(&m, service) != nil
+	}
+	for _, m := range members {
+		if m.Local || !isCandidate(m) || isCandidate(judged[m.ID]) {
+			continue
+		}
+		isAboutPeer := func(x Exclusion) bool { return x.Service == service && x.Host == m.ID }
+		if !slices.ContainsFunc(list, isAboutPeer) { // A peer that was down may have been judged as stale.
+			const reason = eligibility.Unprobed
+			list = append(list, Exclusion{Service: service, Host: m.ID, Reason: string(reason), Why: reason.Description()})
+		}
+	}
+	return list
 }
 
 // Sentence says which hosts have made the exclusion, and why.
