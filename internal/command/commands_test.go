@@ -116,3 +116,14 @@ func TestCheckOfControlledFile(t *testing.T) {
 		require.Equal(t, want, RunWith(struct{ daemon.Controller }{}, []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
 	}
 }
+
+// TestOperating runs the commands that the document shows, so it must show all.
+func TestOperatingShowsAllCommands(t *testing.T) {
+	text, err := os.ReadFile("../../docs/OPERATING.md")
+	require.NoError(t, err)
+	for _, c := range newRoot(nil).Commands() {
+		if !c.Hidden && c.Name() != "guard" && c.Name() != "help" {
+			require.Regexp(t, `(?m)^\$ carom `+c.Name()+`\b`, string(text))
+		}
+	}
+}

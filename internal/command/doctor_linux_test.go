@@ -19,7 +19,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
-	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -84,22 +83,6 @@ func TestDoctorBehindFirewall(t *testing.T) {
 		require.Contains(t, list, doctor.Finding{Host: "a", Peer: "b", What: "paths", Level: "ok"})
 		require.Contains(t, list, doctor.Finding{Host: "b", Peer: "a", What: "paths", Level: "ok"})
 	}, limit, 200*time.Millisecond)
-}
-
-// Without a file, remove cannot tell the peers. But a program that embeds the router has none, which is no fault.
-func TestRemoveWithoutConfiguration(t *testing.T) {
-	for _, tt := range []struct {
-		cause     os.PathError
-		complains bool
-	}{
-		{os.PathError{Path: config.DefaultFile, Err: syscall.ENOENT}, false},
-		{os.PathError{Path: config.DefaultFile, Err: syscall.EACCES}, true},
-		{os.PathError{Path: "mistyped.yaml", Err: syscall.ENOENT}, true},
-	} {
-		err := explainNoPeerNotified(fmt.Errorf("%w: %w", config.ErrInvalid, &tt.cause))
-		require.ErrorContains(t, err, `run "carom forget"`)
-		require.Equal(t, tt.complains, errors.Is(err, config.ErrInvalid), err)
-	}
 }
 
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.

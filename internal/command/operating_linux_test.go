@@ -124,12 +124,10 @@ func TestOperating(t *testing.T) {
 	s.loadFirstHost()
 	text, err := os.ReadFile(operating)
 	require.NoError(t, err)
-	var documented []string
 	// In a block, the lines after a command are its output, up to the next command or the end.
 	shown := regexp.MustCompile("(?m)^\\$ carom (\\w+)(.*)\n((?:[^$`\n].*\n|\n)*)")
 	now := shown.ReplaceAllStringFunc(string(text), func(block string) string {
 		m := shown.FindStringSubmatch(block)
-		documented = append(documented, m[1])
 		prints := s.outputOf(m[1], m[1]+m[2])
 		if !*write {
 			require.Equal(t, shape(prints), shape(m[3]), "carom %s%s prints\n%s", m[1], m[2], prints)
@@ -138,9 +136,6 @@ func TestOperating(t *testing.T) {
 	})
 	if *write {
 		require.NoError(t, os.WriteFile(operating, []byte(now), 0o644))
-	}
-	for _, c := range newRoot(nil).Commands() {
-		require.True(t, c.Hidden || c.Name() == "guard" || c.Name() == "help" || slices.Contains(documented, c.Name()), "%s shows nothing of carom %s", operating, c.Name())
 	}
 }
 
