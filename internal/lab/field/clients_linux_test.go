@@ -182,6 +182,29 @@ func (s *site) awaitRedirect(to *host) {
 	})
 }
 
+// dialUntilServedBy dials a host until the named one serves, and returns that connection. No connection may fail. A host
+// gets no connections until the paths to it have been probed, and that may be after it is up.
+func (s *site) dialUntilServedBy(to *host, name string) (c *connection) {
+	s.t.Helper()
+	await(s.t, name+" serves a client of "+to.Name(), func() (string, bool) {
+		c = s.mustDial(to)
+		if c.server != name {
+			c.Close()
+		}
+		return c.server, c.server == name
+	})
+	return c
+}
+
+// mustDial returns a connection to a host, which is closed when the test ends, at the latest.
+func (s *site) mustDial(to *host) *connection {
+	s.t.Helper()
+	c, err := s.dial(to)
+	require.NoError(s.t, err)
+	s.t.Cleanup(func() { c.Close() })
+	return c
+}
+
 // hold is a use for dialMany: the connection stays open, and must work until the situation ends.
 func (s *site) hold(c *connection) error {
 	s.held = append(s.held, c)

@@ -82,8 +82,7 @@ func outliveEntryHost(s *site, frontends ...netip.Addr) {
 	s.awaitLog("address-taken")
 	holdAtEachPeer()
 
-	h1.router = h1.spawnRouter()
-	require.True(s.t, h1.router.awaitStart(s.t))
+	h1.startRouter()
 	require.NoError(s.t, s.lab.SetLink(h1.Host, true))
 	s.awaitLog("address-returned")
 	s.startRouters()
@@ -117,8 +116,7 @@ func failWhileRouterIsAway(s *site) {
 		h2.stopRouter(unix.SIGTERM)
 		s.failHost(h1)
 		time.Sleep(time.Second) // The clients' datagrams reach the standby.
-		h2.router = h2.spawnRouter()
-		require.True(s.t, h2.router.awaitStart(s.t))
+		h2.startRouter()
 	})
 	s.sessionsAt(h1, s.host(3))
 }

@@ -1,20 +1,22 @@
-package command
+package field
 
 import (
 	"log/slog"
 	"net/netip"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // embed starts a node in a host, as a program with no thought of inspection would.
-func (h *siteHost) embed(datapath node.Datapath) (n *node.Node) {
+func (h *host) embed(datapath node.Datapath) (n *node.Node) {
 	h.t.Helper()
 	require.NoError(h.t, h.Do(func() (err error) {
 		n, err = node.Start(node.Config{
@@ -28,54 +30,62 @@ func (h *siteHost) embed(datapath node.Datapath) (n *node.Node) {
 }
 
 // awaitOutput repeats a command in the host until its output matches, whether it fails or not.
-func (h *siteHost) awaitOutput(args, pattern string) {
+func (h *host) awaitOutput(command, pattern string) {
 	h.t.Helper()
 	require.EventuallyWithT(h.t, func(c *assert.CollectT) {
-		out, _ := h.call(args)
+		words := strings.Fields(command)
+		out, _ := h.carom(words[0], words[1:]...)
 		require.Regexp(c, pattern, out)
-	}, limit, 200*time.Millisecond, "carom %s on %s", args, h.Name())
+	}, waitLimit, pollInterval, "carom %s on %s", command, h.Name())
+}
+
+// requireNoLeak requires that all goroutines that start from now on end with the test. The test must not be a parallel one.
+func requireNoLeak(t *testing.T) {
+	before := goleak.IgnoreCurrent()
+	t.Cleanup(func() { goleak.VerifyNone(t, before) })
 }
 
 // The subcommands find an embedded router without any flag, and its peer shows and drains it.
 func TestEmbeddedRouter(t *testing.T) {
+	requireNoLeak(t)
 	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
-			s := newSite(t)
+			s := newLAN(t, "a", "b")
 			a, b := s.hosts[0], s.hosts[1]
+			s.useDefaultTables()
+			delete(b.config, "socket")
 			b.awaitOutput("status", "no router listens")
-			a.run(a.settings("") + keys)
+			a.startRouter()
 			require.NoError(t, b.embed(datapath).WaitReady(t.Context()))
 			a.awaitPeers(1)
 
-			require.Contains(t, a.command("drain b"), "b is draining")
-			flags := map[*siteHost]string{a: " --socket " + a.socket(), b: ""}
-			for _, addr := range []netip.Addr{b.Addr4(), b.Addr6()} {
-				s.awaitServedBy(httpClient(s.client), addr, "a")
-				conn, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(addr, 80).String())
-				require.NoError(t, err)
-				defer conn.Close()
-				for h, flag := range flags {
-					h.awaitOutput("explain "+conn.LocalAddr().String()+flag, `dialled b at .* is served by a .*: b may get no new connections`)
+			require.Contains(t, a.drain("b"), "b is draining")
+			for _, b.frontend = range b.bothAddrs() {
+				c := s.dialUntilServedBy(b, "a")
+				for _, h := range s.hosts {
+					h.awaitOutput("explain "+c.LocalAddr().String(), `dialled b at .* is served by a .*: b may get no new connections`)
 				}
 			}
-			for h, flag := range flags {
-				h.awaitOutput("status"+flag, `(?m)^b +draining +v0.1.0 +`+string(datapath)+` +\w+ +web +0 +[1-9]\d* +\d+ +[1-9]\d* +0 `)
-				h.awaitOutput("doctor"+flag, `(?s)ok +control channel +2\n.*ok +health +2\n.*ok +paths +2\n`)
+			for _, h := range s.hosts {
+				h.awaitOutput("status", `(?m)^b +draining +v0.1.0 +`+string(datapath)+` +\w+ +web +0 +[1-9]\d* +\d+ +[1-9]\d* +0 `)
+				h.awaitOutput("doctor", `(?s)ok +control channel +2\n.*ok +health +2\n.*ok +paths +2\n`)
 			}
-			require.Contains(t, b.mustCall("undrain"), "b takes connections again")
-			s.awaitServedBy(httpClient(s.client), b.Addr4(), "b")
-			require.Contains(t, b.mustCall("drain"), "b is draining")
-			s.awaitServedBy(httpClient(s.client), b.Addr4(), "a")
-			require.Regexp(t, `admin.Handler:\n#key=\w+\n$`, b.mustCall("page"))
+			b.frontend = b.Addr4()
+			require.Contains(t, b.mustCarom("undrain"), "b takes connections again")
+			s.dialUntilServedBy(b, "b")
+			require.Contains(t, b.mustCarom("drain"), "b is draining")
+			s.dialUntilServedBy(b, "a")
+			require.Regexp(t, `admin.Handler:\n#key=\w+\n$`, b.mustCarom("page"))
 		})
 	}
 }
 
 // The subcommands say why a program has no router. Once another program has one, they reach that.
 func TestProgramWithoutRouter(t *testing.T) {
-	t.Parallel()
-	h := newSiteOf(t, "a").hosts[0]
+	requireNoLeak(t)
+	h := newLAN(t, "a").hosts[0]
+	delete(h.config, "socket")
 	var alone *node.Node
 	require.NoError(t, h.Do(func() (err error) {
 		alone, err = node.Start(node.Config{

@@ -1,4 +1,4 @@
-package command
+package field
 
 import (
 	"bytes"
@@ -6,39 +6,40 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
+	"maps"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
+// otherKeys has the ID of the hosts' usual key, but another secret.
+var otherKeys = listKeys(1)
+
 // The doctor finds problems between hosts, and says how to fix them.
 func TestDoctor(t *testing.T) {
 	logtest.Expect(t, "report-refused")
 	t.Parallel()
-	s := newSiteOf(t, "a", "b", "c", "d")
+	s := newLAN(t, "a", "b", "c", "d")
 	a, b, c, d := s.hosts[0], s.hosts[1], s.hosts[2], s.hosts[3]
 	require.NoError(t, s.lab.DropSpoofed(b.Host))
 	require.NoError(t, c.SetMTU("eth0", 1400)) // longer frames vanish
-	for _, h := range s.hosts {
-		h.run(h.settings("") + keys + "peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n")
-	}
+	s.configureAll("peers", "[10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]")
+	s.launchRouters()
 	a.awaitPeers(3)
 	require.NoError(t, s.lab.SetLosses(lab.Loss{From: []*lab.Host{b.Host}, To: []*lab.Host{a.Host}, UDPPort: 6082}))
-	d.stop()
-	d.run(d.settings("") + strings.Replace(keys, "0011", "1100", 1))
+	d.stopRouter(unix.SIGTERM)
+	delete(d.config, "peers")
+	d.config["keys"] = otherKeys
+	d.startRouter()
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		found := make(map[doctor.Finding]string)
 		for _, f := range a.doctor() {
@@ -55,54 +56,61 @@ func TestDoctor(t *testing.T) {
 			require.Contains(t, found, f)
 			require.Contains(t, found[f], cure)
 		}
-	}, limit, 200*time.Millisecond)
+	}, waitLimit, pollInterval)
 }
 
 // Behind a firewall, the first advice names all ports. A closed tunnel port alone is a note, since L2 works.
 func TestDoctorBehindFirewall(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a := s.hosts[0]
 	tunnel := lab.Loss{UDPPort: 6080}
 	require.NoError(t, s.lab.SetLosses(tunnel, lab.Loss{UDPPort: 6082}, lab.Loss{TCPPort: 6080}))
-	for _, h := range s.hosts {
-		h.run(h.settings("") + keys)
-	}
+	s.launchRouters()
 	a.awaitFinding("other hosts", "note", "if there are others, open UDP port 6082, and UDP and TCP port 6080, in the firewalls")
 
 	require.NoError(t, s.lab.SetLosses(tunnel))
 	a.awaitFinding("paths", "note", "open UDP port 6080")
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
-		_, err := a.call("doctor --socket " + a.socket())
-		require.NoError(t, err)
-	}, limit, 200*time.Millisecond)
+		out, status := a.carom("doctor")
+		require.Zero(t, status, out)
+	}, waitLimit, pollInterval)
 
 	require.NoError(t, s.lab.SetLosses())
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		list := a.doctor()
 		require.Contains(t, list, doctor.Finding{Host: "a", Peer: "b", What: "paths", Level: "ok"})
 		require.Contains(t, list, doctor.Finding{Host: "b", Peer: "a", What: "paths", Level: "ok"})
-	}, limit, 200*time.Millisecond)
+	}, waitLimit, pollInterval)
 }
 
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
 	logtest.Expect(t, "report-refused")
 	t.Parallel()
-	const gossip, first = "transport: gossip\n", "peers: 10.2.0.1\n"
-	otherKeys := strings.Replace(keys, "0011", "1100", 1)
-	for name, tt := range map[string]struct{ ours, theirs, note, cure, theirFault string }{
-		"another name":         {keys + "cluster: blue\n", keys + "cluster: green\n", "foreign hosts", "give all hosts the same", ""},
-		"another key":          {keys, otherKeys, "foreign hosts", "give all hosts the same", ""},
-		"gossip, another name": {keys + gossip + first, keys + gossip + first + "cluster: green\n", "foreign hosts", "give all hosts the same", "10.2.0.1"},
+	type lines = map[string]string
+	for name, tt := range map[string]struct {
+		ours, theirs lines
+		theirFault   string
+	}{
+		"another name": {ours: lines{"cluster": "blue"}, theirs: lines{"cluster": "green"}},
+		"another key":  {theirs: lines{"keys": otherKeys}},
+		"gossip, another name": {
+			ours:       lines{"transport": "gossip", "peers": "10.2.0.1"},
+			theirs:     lines{"transport": "gossip", "peers": "10.2.0.1", "cluster": "green"},
+			theirFault: "10.2.0.1",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newSiteOf(t, "a", "b", "c")
+			s := newLAN(t, "a", "b", "c")
 			a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
-			a.run(a.settings("") + tt.ours)
-			c.run(c.settings("") + tt.theirs)
-			a.awaitFinding(tt.note, "note", "10.2.0.3")
-			a.awaitFinding(tt.note, "note", tt.cure)
+			maps.Copy(a.config, tt.ours)
+			maps.Copy(b.config, tt.ours)
+			maps.Copy(c.config, tt.theirs)
+			a.startRouter()
+			c.startRouter()
+			a.awaitFinding("foreign hosts", "note", "10.2.0.3")
+			a.awaitFinding("foreign hosts", "note", "give all hosts the same")
 			if tt.theirFault != "" {
 				c.awaitFinding("keys and IDs", "bad", tt.theirFault)
 				c.awaitFinding("keys and IDs", "bad", "name and key")
@@ -110,50 +118,47 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 			for _, f := range a.doctor() {
 				require.NotEqual(t, "bad", f.Level, f)
 			}
-			m, err := a.metrics()
-			require.NoError(t, err)
 			for _, fault := range []string{"bad-tag", "unknown-key", "other-cluster"} {
-				require.Zero(t, m[`carom_reports_received_total{result="`+fault+`"}`], "which would fail /healthz")
+				require.Zero(t, a.readMetric(`carom_reports_received_total{result="`+fault+`"}`), "which would fail /healthz")
 			}
-			b.run(b.settings("") + tt.ours)
+			b.startRouter()
 			a.awaitPeers(1)
-			require.NotContains(t, a.mustCall("status --socket "+a.socket()), "10.2.0.3")
+			require.NotContains(t, a.mustCarom("status"), "10.2.0.3")
 		})
 	}
 }
 
 // awaitFinding waits until the doctor has a finding with this text, and returns all that it says then.
-func (h *siteHost) awaitFinding(what, level, text string) (list []doctor.Finding) {
+func (h *host) awaitFinding(what, level, text string) (list []doctor.Finding) {
 	h.t.Helper()
 	require.EventuallyWithT(h.t, func(t *assert.CollectT) {
 		list = h.doctor()
 		require.True(t, slices.ContainsFunc(list, func(f doctor.Finding) bool {
 			return f.What == what && f.Level == level && strings.Contains(f.Text, text)
 		}), list)
-	}, limit, 200*time.Millisecond)
+	}, waitLimit, pollInterval)
 	return list
 }
 
 // If reports are not sent, or do not arrive, no port is blamed.
 func TestDoctorOfUnlistedHosts(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a, b := s.hosts[0], s.hosts[1]
-	a.run(a.settings("") + keys)
+	a.startRouter()
 	a.awaitFinding("other hosts", "note", "list all hosts in peers")
-	a.stop()
-	a.run(a.settings("") + keys + "peers: 10.2.0.2\n")
-	b.run(b.settings("") + keys + "peers: 10.2.0.9\n")
+	a.stopRouter(unix.SIGTERM)
+	a.config["peers"] = "10.2.0.2"
+	b.config["peers"] = "10.2.0.9"
+	s.launchRouters()
 	a.awaitFinding("other hosts", "note", "see that their peers include 10.2.0.1")
 	require.NotContains(t, fmt.Sprint(b.awaitFinding("health", "bad", "add 10.2.0.1 to peers here")), " port ")
 
-	reload := func(peers string) {
-		require.NoError(t, os.WriteFile(b.config, []byte(b.settings("")+keys+"peers: "+peers), 0o600))
-		require.NoError(t, b.router.Signal(syscall.SIGHUP))
-	}
-	reload("10.2.0.1")
+	b.config["peers"] = "10.2.0.1"
+	b.reload()
 	a.awaitPeers(1)
-	reload("10.2.0.9")
+	b.config["peers"] = "10.2.0.9"
+	b.reload()
 	a.awaitFinding("reports", "bad", "add 10.2.0.1 to peers on b")
 }
 
@@ -161,11 +166,13 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 func TestDoctorComparesSettings(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a, b := s.hosts[0], s.hosts[1]
-	a.run(a.withServices("{name: web, port: 80}, {name: mail, weight: 0, port: [25, 26], direct: [10.0.0.1, 10.0.0.2]}, {name: ftp, weight: 0, port: 21}"))
-	b.run(b.withServices("{name: web, weight: 0, port: 8080, persistence: 5m}, {name: mail, weight: 0, port: [26, 25], direct: [10.0.0.2/32, 10.0.0.1]}, "+
-		"{name: files, weight: 0, port: 21}") + "takeover: no\n")
+	a.config["services"] = "[{name: web, port: 80}, {name: mail, weight: 0, port: [25, 26], direct: [10.0.0.1, 10.0.0.2]}, {name: ftp, weight: 0, port: 21}]"
+	b.config["services"] = "[{name: web, weight: 0, port: 8080, persistence: 5m}, {name: mail, weight: 0, port: [26, 25], direct: [10.0.0.2/32, 10.0.0.1]}, " +
+		"{name: files, weight: 0, port: 21}]"
+	b.config["takeover"] = "no"
+	s.launchRouters()
 	a.awaitPeers(1)
 	b.awaitPeers(1)
 	var said []string
@@ -182,19 +189,15 @@ func TestDoctorComparesSettings(t *testing.T) {
 	}, said)
 }
 
-// withServices returns a whole configuration with a list of services.
-func (h *siteHost) withServices(list string) string {
-	return fmt.Sprintf("id: %s\npin: ''\nsocket: %s\naddr: %v\nservices: [%s]\n%s", h.Name(), h.socket(), h.Addr4(), list, keys)
-}
-
 // A host reports a private address, but is listed by a public one. Listing the private one would not help.
 func TestDoctorNamesNAT(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a, b := s.hosts[0], s.hosts[1]
 	require.NoError(t, b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), s.client.Addr4()))
-	a.run(a.settings("") + keys + "peers: 198.51.100.2\n")
-	b.run(b.settings("") + keys + "peers: [10.2.0.1, 198.51.100.2]\n")
+	a.config["peers"] = "198.51.100.2"
+	b.config["peers"] = "[10.2.0.1, 198.51.100.2]"
+	s.launchRouters()
 	b.awaitFinding("other hosts", "note", "this host seems to be behind NAT")
 	require.NotContains(t, fmt.Sprint(a.awaitFinding("health", "bad", "it seems to be behind NAT")), "to peers")
 }
@@ -203,20 +206,18 @@ func TestDoctorNamesNAT(t *testing.T) {
 func TestDoctorBesideVRRP(t *testing.T) {
 	logtest.Expect(t, "address-gone")
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a, b := s.hosts[0], s.hosts[1]
-	eth0, err := a.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
-	require.NoError(t, a.Netlink().AddrAdd(eth0, &netlink.Addr{IPNet: netlink.NewIPNet(net.ParseIP("10.2.0.50"))}))
-	for _, h := range s.hosts {
-		h.run(strings.Replace(h.settings(""), `"]`, `", 10.2.0.50]`, 1) + keys + "interfaces: eth0\n")
-	}
+	a.shell("ip addr add 10.2.0.50/32 dev eth0")
+	s.configureAll("services", `[{name: web, port: 80, addrs: [10.2.0.@, "fd02::@", 10.2.0.50]}]`)
+	s.configureAll("interfaces", "eth0")
+	s.launchRouters()
 	a.awaitPeers(1)
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		for _, f := range b.doctor() {
 			require.NotEqual(t, "bad", f.Level, f)
 		}
-	}, limit, 200*time.Millisecond)
+	}, waitLimit, pollInterval)
 	b.awaitFinding("floating addresses", "note", "another host has 10.2.0.50")
 }
 
@@ -224,14 +225,15 @@ func TestDoctorBesideVRRP(t *testing.T) {
 func TestDoctorOfClones(t *testing.T) {
 	logtest.Expect(t, "report-refused")
 	t.Parallel()
-	s := newSiteOf(t, "a", "b", "c")
+	s := newLAN(t, "a", "b", "c")
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
-	a.run(a.settings("") + keys)
+	a.startRouter()
 	a.awaitMetric(`carom_state{state="up"}`, 1)
-	b.run(strings.Replace(b.settings(""), "id: b", "id: a", 1) + keys)
+	b.config["id"] = "a"
+	b.startRouter()
 	b.awaitMetric(`carom_state{state="up"}`, 1)
-	c.run(c.settings("") + keys)
-	for clone, other := range map[*siteHost]*siteHost{a: b, b: a} {
+	c.startRouter()
+	for clone, other := range map[*host]*host{a: b, b: a} {
 		require.EventuallyWithT(t, func(t *assert.CollectT) {
 			said := make(map[string]string)
 			for _, f := range clone.doctor() {
@@ -241,26 +243,25 @@ func TestDoctorOfClones(t *testing.T) {
 			}
 			require.Contains(t, said["keys and IDs"], fmt.Sprintf(`"a" at %v:6080 and "a" at %v:6080: two hosts claim one ID`, clone.Addr4(), other.Addr4()))
 			require.NotContains(t, fmt.Sprint(said), " port ")
-		}, limit, 200*time.Millisecond)
+		}, waitLimit, pollInterval)
 	}
 }
 
 // If only a host's router is gone, all say so, and that the host still serves its clients.
 func TestNoRouterThere(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
 	a, b := s.hosts[0], s.hosts[1]
-	for _, h := range s.hosts {
-		h.run(h.settings("") + keys)
-	}
+	b.config["pin"] = `""` // so that nothing stays in the kernel
+	s.launchRouters()
 	a.awaitPeers(1)
-	b.router.Kill()
+	b.stopRouter(unix.SIGKILL)
 	a.awaitMetric(`carom_peers{state="down"}`, 1)
 	const cure = "host b: no router is running there: start it"
-	said, err := a.call("drain b --socket " + a.socket())
-	require.Error(t, err)
+	said, status := a.carom("drain", "b")
+	require.NotZero(t, status)
 	require.Equal(t, "carom: "+cure+"\n", said)
-	require.Regexp(t, "b +- +its router is silent; if the host is on, it serves the clients that dial it", a.mustCall("status --socket "+a.socket()))
+	require.Regexp(t, "b +- +its router is silent; if the host is on, it serves the clients that dial it", a.mustCarom("status"))
 	for _, f := range a.doctor() {
 		require.Equal(t, f.Peer == "b", f.Level == "bad", f)
 		require.True(t, f.Peer == "" || strings.HasPrefix(f.Text, cure), f)
@@ -268,9 +269,11 @@ func TestNoRouterThere(t *testing.T) {
 }
 
 // doctor returns what the doctor finds, whatever it is.
-func (h *siteHost) doctor() (list []doctor.Finding) {
-	var out, errs bytes.Buffer
-	Run([]string{"doctor", "--json", "--socket", h.socket()}, &out, &errs)
+func (h *host) doctor() (list []doctor.Finding) {
+	var out bytes.Buffer
+	cmd := h.command("doctor", "--json")
+	cmd.Stdout = &out
+	h.execute(cmd)
 	for lines := json.NewDecoder(&out); ; {
 		var f doctor.Finding
 		if err := lines.Decode(&f); errors.Is(err, io.EOF) {

@@ -1,10 +1,8 @@
-package command
+package field
 
 import (
-	"bufio"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -46,12 +44,12 @@ exec unshare --mount --pid --uts --ipc --fork --kill-child sh -ec '
 
 // A debian is a host with its own Debian, where systemd runs.
 type debian struct {
-	*siteHost
+	*host
 	root string
 	init string // systemd's process
 }
 
-func (h *siteHost) boot(root string) *debian {
+func (h *host) boot(root string) *debian {
 	mounts, err := exec.Command("findmnt", "--types=cgroup2", "--first-only", "--noheadings", "--output=target").Output()
 	require.NoError(h.t, err, "systemd needs cgroup v2")
 	group := filepath.Join(strings.TrimSpace(string(mounts)), fmt.Sprint("carom-package-", os.Getpid()))
@@ -61,9 +59,9 @@ func (h *siteHost) boot(root string) *debian {
 	h.t.Cleanup(func() {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
-		require.Eventually(h.t, func() bool { return removeGroup(group) == nil }, limit, 10*time.Millisecond, "all of its processes end")
+		require.Eventually(h.t, func() bool { return removeGroup(group) == nil }, waitLimit, 10*time.Millisecond, "all of its processes end")
 	})
-	d := &debian{siteHost: h, root: root}
+	d := &debian{host: h, root: root}
 	require.Eventually(h.t, func() bool {
 		child, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", cmd.Process.Pid))
 		d.init = strings.TrimSpace(string(child))
@@ -72,7 +70,7 @@ func (h *siteHost) boot(root string) *debian {
 		}
 		state, _ := d.try("systemctl", "is-system-running")
 		return state == "running\n"
-	}, limit, 50*time.Millisecond, "systemd runs, and all of its units have started")
+	}, waitLimit, 50*time.Millisecond, "systemd runs, and all of its units have started")
 	return d
 }
 
@@ -127,7 +125,7 @@ func (d *debian) files() (all []string) {
 	}))
 	users, err := os.ReadFile(filepath.Join(d.root, "etc/passwd"))
 	require.NoError(d.t, err)
-	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.kernelState())
+	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.describeLinksAndRules())
 }
 
 // The test installs the Debian package, configures it with three lines, upgrades it while a hundred connections
@@ -137,23 +135,27 @@ func TestPackage(t *testing.T) {
 	lab.Require(t)
 	folder := skip.Unset(t, "CAROM_DEBIAN", ".ci/run -all makes the packages, and runs this test")
 	logtest.Expect(t, logtest.Outage) // the router is killed, and purged with open connections
-	s := newSite(t)
+	s := newLAN(t, "a", "b")
+	s.useDefaultTables()
 	b := s.hosts[1]
-	b.run(fmt.Sprintf("id: b\ndatapath: bpf\npin: %q\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s", "", b.socket(), b.Addr4(), keys))
+	b.config["services"] = "[{name: web, port: 80}]"
+	delete(b.config, "period")
+	b.startRouter()
 	d := s.hosts[0].boot(filepath.Join(folder, "root"))
 	before := d.files()
 
 	d.install(filepath.Join(folder, "1.deb"))
 	require.Empty(t, d.do("sh", "-c", "systemd-analyze verify --man=no /lib/systemd/system/carom*.service"))
 	require.NoError(t, os.WriteFile(filepath.Join(d.root, "etc/carom/carom.yaml"),
-		fmt.Appendf(nil, "datapath: bpf\naddr: %v\nservices: [{name: web, port: 80}]\n%s", d.Addr4(), keys), 0o644))
+		fmt.Appendf(nil, "datapath: bpf\naddr: %v\nservices: [{name: web, port: 80}]\nkeys: %s\n", d.Addr4(), b.config["keys"]), 0o644))
 	d.do("systemctl", "start", "carom-guard", "carom")
 	d.awaitPeers(1)
 	d.awaitMetric(`carom_peer_path_ok{peer="b",service="web"}`, 1)
 	d.do("systemctl", "reload", "carom")
 	d.awaitMetric(`carom_config_reloads_total{result="success"}`, 2)
 
-	conns := s.openHundred(t, d.siteHost)
+	redirected := s.countRedirects(d.host, 100, s.hold)
+	require.True(t, 0 < redirected && redirected < 100, "both hosts serve some")
 	first := d.do("carom", "version")
 
 	// A configuration that the new router would refuse leaves the old one running.
@@ -171,7 +173,7 @@ func TestPackage(t *testing.T) {
 
 	upgraded := make(chan struct{})
 	asked := make(chan error)
-	go func() { asked <- requestUntil(upgraded, conns) }()
+	go func() { asked <- exchangeUntil(upgraded, s.held) }()
 	d.install(filepath.Join(folder, "2.deb"))
 	d.awaitPeers(1)
 	close(upgraded)
@@ -183,7 +185,7 @@ func TestPackage(t *testing.T) {
 	d.do("systemctl", "kill", "--signal=QUIT", "carom") // it ends with status 2, as after a panic
 	require.Eventually(t, func() bool {
 		return strings.TrimSpace(d.do("systemctl", "show", "--property=NRestarts", "--value", "carom")) == "1"
-	}, limit, 50*time.Millisecond)
+	}, waitLimit, 50*time.Millisecond)
 	d.awaitPeers(1)
 
 	d.do("dpkg", "--remove", "carom")
@@ -194,34 +196,16 @@ func TestPackage(t *testing.T) {
 	require.Equal(t, before, d.files())
 }
 
-// openHundred opens a hundred connections to a host, of which others serve some.
-func (s *site) openHundred(t *testing.T, h *siteHost) (conns []*keepAliveConn) {
-	served := make(map[string]int)
-	for range 100 {
-		conn, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(h.Addr4(), 80).String())
-		require.NoError(t, err)
-		t.Cleanup(func() { conn.Close() })
-		k := &keepAliveConn{Conn: conn, in: bufio.NewReader(conn)}
-		k.served, err = k.request()
-		require.NoError(t, err)
-		conns = append(conns, k)
-		served[k.served]++
-	}
-	require.Len(t, served, len(s.hosts), "all hosts serve some")
-	t.Log("served by:", served)
-	return conns
-}
-
-// requestUntil sends requests on all connections again and again, the last time after ended.
-func requestUntil(ended <-chan struct{}, conns []*keepAliveConn) error {
+// exchangeUntil uses all connections again and again, the last time after ended.
+func exchangeUntil(ended <-chan struct{}, conns []*connection) error {
 	for last := false; !last; {
 		select {
 		case <-ended:
 			last = true
-		case <-time.After(20 * time.Millisecond): // nginx ends a connection after 1,000 requests
+		case <-time.After(20 * time.Millisecond):
 		}
-		for _, k := range conns {
-			if err := k.check(); err != nil {
+		for _, c := range conns {
+			if err := c.exchange(); err != nil {
 				return err
 			}
 		}

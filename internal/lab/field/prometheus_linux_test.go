@@ -1,9 +1,8 @@
-package command
+package field
 
 import (
 	"encoding/json"
 	"fmt"
-	"net/netip"
 	"net/url"
 	"os"
 	"os/exec"
@@ -14,22 +13,19 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A monitor is a Prometheus that scrapes the hosts of a site, and has the alerts.
-type monitor struct {
-	t  *testing.T
-	on *lab.Host
-}
+type monitor struct{ machine }
 
-var monitorAt = netip.MustParseAddrPort("127.0.0.1:9090")
+const monitorAt = "127.0.0.1:9090"
 
 func (s *site) monitor(t *testing.T, prometheus string) *monitor {
 	dir := t.TempDir()
-	alerts, err := filepath.Abs("../../examples/carom/dist/alerts.yaml")
+	alerts, err := filepath.Abs("../../../examples/carom/dist/alerts.yaml")
 	require.NoError(t, err)
 	var targets []string
 	for _, h := range s.hosts {
@@ -41,15 +37,15 @@ global: {scrape_interval: 500ms, scrape_timeout: 500ms, evaluation_interval: 500
 rule_files: [%q]
 scrape_configs: [{job_name: carom, static_configs: [{targets: [%s]}]}]
 `, alerts, strings.Join(targets, ", ")), 0o600))
-	cmd := exec.Command(prometheus, "--config.file="+config, "--storage.tsdb.path="+dir, "--web.listen-address="+monitorAt.String(), "--log.level=error")
+	cmd := exec.Command(prometheus, "--config.file="+config, "--storage.tsdb.path="+dir, "--web.listen-address="+monitorAt, "--log.level=error")
 	cmd.Stderr = os.Stderr
 	s.client.SpawnForTest(t, cmd)
-	return &monitor{t, s.client}
+	return &monitor{s.client}
 }
 
-// get calls the API, and decodes its data.
-func (m *monitor) get(path string, data any) error {
-	text, err := get(httpClient(m.on), monitorAt, "/api/v1/"+path)
+// call calls the API, and decodes its data.
+func (m *monitor) call(path string, data any) error {
+	text, err := m.get("http://" + monitorAt + "/api/v1/" + path)
 	if err != nil {
 		return err
 	}
@@ -63,8 +59,8 @@ func (m *monitor) awaitValue(expression string) map[string]string {
 		Result []struct{ Metric map[string]string }
 	}
 	require.Eventually(m.t, func() bool {
-		return m.get("query?query="+url.QueryEscape(expression), &found) == nil && len(found.Result) > 0
-	}, limit, 50*time.Millisecond, "%s has a value", expression)
+		return m.call("query?query="+url.QueryEscape(expression), &found) == nil && len(found.Result) > 0
+	}, waitLimit, 50*time.Millisecond, "%s has a value", expression)
 	return found.Result[0].Metric
 }
 
@@ -73,7 +69,7 @@ func (m *monitor) alerts() (expressions []string) {
 	type rule struct{ Query, Health string }
 	require.Eventually(m.t, func() bool {
 		var all struct{ Groups []struct{ Rules []rule } }
-		if m.get("rules", &all) != nil || len(all.Groups) == 0 {
+		if m.call("rules", &all) != nil || len(all.Groups) == 0 {
 			return false
 		}
 		expressions = nil
@@ -84,13 +80,13 @@ func (m *monitor) alerts() (expressions []string) {
 			expressions = append(expressions, r.Query)
 		}
 		return true
-	}, limit, 50*time.Millisecond, "all alerts are evaluated")
+	}, waitLimit, 50*time.Millisecond, "all alerts are evaluated")
 	return expressions
 }
 
 // plots returns the expressions of the dashboard, as Grafana fills them in, and the legend of each.
 func plots(t *testing.T) map[string]string {
-	text, err := os.ReadFile("../../examples/carom/dist/dashboard.json")
+	text, err := os.ReadFile("../../../examples/carom/dist/dashboard.json")
 	require.NoError(t, err)
 	var dashboard struct {
 		Panels []struct {
@@ -113,10 +109,11 @@ func plots(t *testing.T) map[string]string {
 func TestPrometheus(t *testing.T) {
 	path := skip.Without(t, "prometheus")
 	t.Parallel()
-	s := newSite(t)
-	for i, h := range s.hosts {
-		h.run(h.settings("") + keys + fmt.Sprintf("http: 0.0.0.0:6090\nweight: %d\n", i)) // so that one gets nothing
-	}
+	s := newLAN(t, "a", "b")
+	s.configureAll("http", "0.0.0.0:6090")
+	s.host(1).config["weight"] = "0" // so that one gets nothing
+	s.host(2).config["weight"] = "1"
+	s.launchRouters()
 	m := s.monitor(t, path)
 	findPlots := func(ofFailures bool) {
 		for plot, legend := range plots(t) {
@@ -136,7 +133,7 @@ func TestPrometheus(t *testing.T) {
 			m.awaitValue(name)
 		}
 	}
-	s.hosts[1].stop()
+	s.hosts[1].stopRouter(unix.SIGTERM)
 	findPlots(true)
 	m.awaitValue(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, s.hosts[1].Addr4()))
 }

@@ -1,4 +1,4 @@
-package command
+package field
 
 import (
 	"net/netip"
@@ -9,38 +9,33 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
 
 // A departure is a cluster that its last host leaves, in one way or another.
 type departure struct {
 	*site
-	t        *testing.T
-	leaver   *siteHost
-	others   []*siteHost
-	addrs    []netip.Addr // the leaver's
-	settings map[*siteHost]string
-	logs     map[*siteHost]*syncBuffer
-	speaker  *neighbour.Proxy // the client's
+	leaver  *host
+	others  []*host
+	addrs   []netip.Addr     // the leaver's
+	routers []*router        // all that have run, for their logs
+	speaker *neighbour.Proxy // the client's
 }
 
-// newDeparture starts a cluster. The configurations are those of siteHost.settings with a pin folder, after edit.
-func newDeparture(t *testing.T, edit func(string) string, names ...string) *departure {
+// newDeparture starts a cluster whose configurations have some more lines.
+func newDeparture(t *testing.T, lines map[string]string, names ...string) *departure {
 	t.Parallel()
-	e := &departure{site: newSiteOf(t, names...), t: t, settings: map[*siteHost]string{}, logs: map[*siteHost]*syncBuffer{}}
+	e := &departure{site: newLAN(t, names...)}
 	e.others, e.leaver = e.hosts[:len(names)-1], e.hosts[len(names)-1]
-	e.addrs = []netip.Addr{e.leaver.Addr4(), e.leaver.Addr6()}
-	pins := lab.PinDir(t)
-	for _, h := range e.hosts {
-		e.logs[h] = new(syncBuffer)
-		h.log = e.logs[h]
-		e.settings[h] = edit(strings.Replace(h.settings(""), `pin: ""`, "max_flows: 1024\npin: "+pins+h.Name(), 1))
-		h.run(e.settings[h])
+	e.addrs = e.leaver.bothAddrs()
+	for key, value := range lines {
+		e.configureAll(key, value)
 	}
+	e.start(e.hosts...)
 	require.NoError(t, e.client.Do(func() (err error) {
 		e.speaker, err = neighbour.Open(neighbour.Config{Interface: "eth0"})
 		return err
@@ -54,35 +49,38 @@ func newDeparture(t *testing.T, edit func(string) string, names ...string) *depa
 	return e
 }
 
-// adding returns an edit that adds lines to a configuration.
-func adding(lines string) func(string) string {
-	return func(settings string) string { return settings + lines }
+// start starts the routers of some hosts.
+func (e *departure) start(hosts ...*host) {
+	for _, h := range hosts {
+		h.router = h.spawnRouter()
+		e.routers = append(e.routers, h.router)
+	}
 }
 
 // awaitState waits until a host's router is up, and sees another host in one of the states, or "" for not at all.
-func (h *siteHost) awaitState(other *siteHost, states ...string) {
+func (h *host) awaitState(other *host, states ...string) {
 	h.t.Helper()
 	require.Eventually(h.t, func() bool {
-		v, err := h.cluster()
+		v, err := h.fetchCluster()
 		state := map[string]string{}
 		for _, host := range v.Hosts {
 			state[host.ID] = host.State
 		}
 		return err == nil && state[h.Name()] == "up" && slices.Contains(states, state[other.Name()])
-	}, limit, 50*time.Millisecond, "%s sees %s as %q", h.Name(), other.Name(), states)
+	}, waitLimit, 50*time.Millisecond, "%s sees %s as %q", h.Name(), other.Name(), states)
 }
 
 // remove stops the leaver's router and retires it.
 func (e *departure) remove() {
-	e.leaver.stop()
-	require.Equal(e.t, "Nothing is left of a router on this host.\n", e.leaver.mustCall("remove --config "+e.leaver.config))
+	e.leaver.stopRouter(unix.SIGTERM)
+	require.Equal(e.t, "Nothing is left of a router on this host.\n", e.leaver.mustCarom("remove"))
 }
 
 // awaitTakeover waits until clients are served at the leaver's addresses, and returns the standby.
-func (e *departure) awaitTakeover() (standby *siteHost) {
+func (e *departure) awaitTakeover() (standby *host) {
 	e.t.Helper()
 	require.Eventually(e.t, func() bool {
-		i := slices.IndexFunc(e.others, func(h *siteHost) bool {
+		i := slices.IndexFunc(e.others, func(h *host) bool {
 			return e.leadsTo(e.addrs[0], h.Host) && e.leadsTo(e.addrs[1], h.Host)
 		})
 		if i < 0 {
@@ -93,10 +91,9 @@ func (e *departure) awaitTakeover() (standby *siteHost) {
 		}
 		standby = e.others[i]
 		return true
-	}, limit, 50*time.Millisecond, "a standby has taken over")
-	for _, a := range e.addrs {
-		_, err := get(httpClient(e.client), netip.AddrPortFrom(a, 80), "/")
-		require.NoError(e.t, err)
+	}, waitLimit, 50*time.Millisecond, "a standby has taken over")
+	for _, e.leaver.frontend = range e.addrs {
+		require.NoError(e.t, e.mustDial(e.leaver).closeByServer())
 	}
 	return standby
 }
@@ -127,7 +124,7 @@ func (e *departure) awaitRetired() {
 	}
 	require.Eventually(e.t, func() bool {
 		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.speaker.IsAddrInUse(e.t.Context(), a) })
-	}, limit, time.Millisecond, "nobody proxies the addresses")
+	}, waitLimit, time.Millisecond, "nobody proxies the addresses")
 }
 
 // requireLeftAlone switches the retired leaver off, and then another host. When that one has been taken over,
@@ -138,13 +135,13 @@ func (e *departure) requireLeftAlone() {
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitRetired()
 	e.leaver, e.others = e.others[last], e.others[:last]
-	e.addrs = []netip.Addr{e.leaver.Addr4(), e.leaver.Addr6()}
+	e.addrs = e.leaver.bothAddrs()
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
 	for _, a := range retired {
 		require.False(e.t, e.speaker.IsAddrInUse(e.t.Context(), a), a)
-		for _, log := range e.logs {
-			require.NotRegexp(e.t, "address-taken.*"+a.String(), log.String())
+		for _, r := range e.routers {
+			require.NotRegexp(e.t, "address-taken.*"+a.String(), r.Output())
 		}
 	}
 }
@@ -153,21 +150,18 @@ func (e *departure) requireLeftAlone() {
 func TestRemovedHostIsNotTakenOver(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
 	t.Parallel()
-	for name, edit := range map[string]func(string) string{
-		"broadcast":     adding("cluster: blue\n" + keys),
-		"gossip":        adding("cluster: blue\npeers: 10.2.0.1\ntransport: gossip\n" + keys),
-		"the only seed": adding("peers: 10.2.0.4\ntransport: gossip\n" + keys),
-		"listed peers in user space": func(settings string) string {
-			return strings.Replace(settings, "datapath: bpf", "datapath: userspace", 1) +
-				"peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n" + keys
-		},
+	for name, lines := range map[string]map[string]string{
+		"broadcast":                  {"cluster": "blue"},
+		"gossip":                     {"cluster": "blue", "peers": "10.2.0.1", "transport": "gossip"},
+		"the only seed":              {"peers": "10.2.0.4", "transport": "gossip"},
+		"listed peers in user space": {"datapath": userspace, "peers": "[10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := newDeparture(t, edit, "a", "b", "c", "d")
+			e := newDeparture(t, lines, "a", "b", "c", "d")
 			e.remove()
 			e.requireLeftAlone()
-			for _, log := range e.logs {
-				require.NotContains(t, log.String(), "retires", "peers do not notice how it has found them")
+			for _, r := range e.routers {
+				require.NotContains(t, r.Output(), "retires", "peers do not notice how it has found them")
 			}
 		})
 	}
@@ -176,16 +170,14 @@ func TestRemovedHostIsNotTakenOver(t *testing.T) {
 // Routers that were away, and remember the host, hear of its retirement from the one that was told.
 func TestRetirementReachesStoppedRouters(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	e := newDeparture(t, adding(keys), "a", "b", "c", "d")
+	e := newDeparture(t, nil, "a", "b", "c", "d")
 	away := e.others[:2]
 	for _, h := range away {
-		h.router.Kill() // so that its state stays pinned
+		h.stopRouter(unix.SIGKILL) // so that its state stays pinned
 	}
 	e.remove()
 	require.NoError(t, e.lab.SetLink(e.leaver.Host, false))
-	for _, h := range away {
-		h.run(e.settings[h])
-	}
+	e.start(away...)
 	for _, h := range e.others {
 		h.awaitPeers(2)
 	}
@@ -193,27 +185,25 @@ func TestRetirementReachesStoppedRouters(t *testing.T) {
 }
 
 func TestRemoveSaysIfNobodyWasTold(t *testing.T) {
-	e := newDeparture(t, adding(keys), "a", "b")
-	for _, h := range e.hosts {
-		h.stop()
-	}
-	require.Regexp(t, `^warning: no other host has been told.*"carom forget b"`, e.leaver.mustCall("remove --config "+e.leaver.config))
+	e := newDeparture(t, nil, "a", "b")
+	e.stopRouters(unix.SIGTERM)
+	require.Regexp(t, `^warning: no other host has been told.*"carom forget b"`, e.leaver.mustCarom("remove"))
 }
 
 // A host that is stopped and switched off may be rebooting. So it is taken over, until somebody knows better.
 func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	e := newDeparture(t, adding(keys), "a", "b", "c")
-	out, err := e.others[0].call("forget c --socket " + e.others[0].socket())
-	require.Error(t, err)
+	e := newDeparture(t, nil, "a", "b", "c")
+	out, status := e.others[0].carom("forget", "c")
+	require.NotZero(t, status)
 	require.Contains(t, out, "still reports")
-	e.leaver.stop()
+	e.leaver.stopRouter(unix.SIGTERM)
 	require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 	standby := e.awaitTakeover()
 	other := e.others[1-slices.Index(e.others, standby)]
 	other.awaitState(e.leaver, "dead")
-	require.Contains(t, other.command("status"), `"carom forget c"`)
-	require.Equal(t, "c is retired: no host takes over its addresses.\n", other.command("forget c"))
+	require.Contains(t, other.mustCarom("status"), `"carom forget c"`)
+	require.Equal(t, "c is retired: no host takes over its addresses.\n", other.mustCarom("forget", "c"))
 	e.awaitRetired()
 	for _, f := range other.doctor() {
 		require.NotEqual(t, "c", f.Peer, f)
@@ -226,11 +216,11 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"while the router runs", "while the router is away"} {
 		t.Run(name, func(t *testing.T) {
-			e := newDeparture(t, adding(keys), "a", "b", "c")
+			e := newDeparture(t, nil, "a", "b", "c")
 			e.keepNeighbourEntries()
 			require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 			standby := e.awaitTakeover()
-			kill := func() { standby.router.Kill() }
+			kill := func() { standby.stopRouter(unix.SIGKILL) }
 			away := strings.HasSuffix(name, "away")
 			if away {
 				kill()
@@ -240,7 +230,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 				e.requireReaches(newcomer)
 				kill()
 			}
-			standby.run(e.settings[standby])
+			e.start(standby)
 			standby.awaitPeers(1)
 			e.requireReaches(newcomer)
 		})
@@ -256,38 +246,35 @@ func (e *departure) keepNeighbourEntries() {
 	}
 }
 
-// addMachine gives the leaver's addresses to a web server that has nothing to do with the cluster. A firewall
+// addMachine gives the leaver's addresses to a server that has nothing to do with the cluster. A firewall
 // drops what is sent to its port 6080.
-func (e *departure) addMachine() *siteHost {
-	host, err := e.lab.AddHost("new", netip.PrefixFrom(e.addrs[0], 24), netip.PrefixFrom(e.addrs[1], 64))
+func (e *departure) addMachine() *host {
+	added, err := e.lab.AddHost("new", netip.PrefixFrom(e.addrs[0], 24), netip.PrefixFrom(e.addrs[1], 64))
 	require.NoError(e.t, err)
-	require.NoError(e.t, e.lab.SetLosses(lab.Loss{TCPPort: 6080, To: []*lab.Host{host}}))
-	h := &siteHost{Host: host, t: e.t, local: httpClient(host)}
-	h.startNginx(skip.Without(e.t, "nginx"))
-	e.hosts, e.logs[h] = append(e.hosts, h), new(syncBuffer)
+	require.NoError(e.t, e.lab.SetLosses(lab.Loss{TCPPort: 6080, To: []*lab.Host{added}}))
+	h := &host{machine: machine{added, e.t}}
+	h.startServer("new", ":80")
 	return h
 }
 
 // requireReaches waits until the takeover has ended, and the client has been referred to a machine. From then
 // on, all of its connections must arrive there, also if it has to ask who has the address.
-func (e *departure) requireReaches(h *siteHost) {
+func (e *departure) requireReaches(h *host) {
 	e.t.Helper()
 	for _, a := range e.addrs {
-		require.Eventually(e.t, func() bool { return e.leadsTo(a, h.Host) }, limit, 10*time.Millisecond, "%v is at the new machine", a)
+		require.Eventually(e.t, func() bool { return e.leadsTo(a, h.Host) }, waitLimit, 10*time.Millisecond, "%v is at the new machine", a)
 	}
 	for _, other := range e.others {
 		other.awaitMetric("carom_takeovers", 0)
 	}
 	for range 10 {
-		for _, a := range e.addrs {
-			body, err := get(httpClient(e.client), netip.AddrPortFrom(a, 80), "/")
+		for _, h.frontend = range e.addrs {
+			c := e.mustDial(h)
+			require.Equal(e.t, h.Name(), c.server)
+			require.NoError(e.t, c.closeByServer())
+			mac, err := e.speaker.Resolve(e.t.Context(), h.frontend)
 			require.NoError(e.t, err)
-			require.Equal(e.t, h.Name(), body)
-			mac, err := e.speaker.Resolve(e.t.Context(), a)
-			require.NoError(e.t, err)
-			eth0, err := h.Netlink().LinkByName("eth0")
-			require.NoError(e.t, err)
-			require.Equal(e.t, eth0.Attrs().HardwareAddr, mac)
+			require.Equal(e.t, h.linkAddr(), mac)
 		}
 	}
 }
