@@ -86,3 +86,12 @@ func TestLossKeepsNoFlowAtAServerThatAnswersNobody(t *testing.T) {
 	require.False(t, avoidances[1].ReleasesUnreplied)
 	require.True(t, avoidances[2].ReleasesUnreplied)
 }
+
+func TestNothingIsAvoidedWithoutAGuessOrAnAlternative(t *testing.T) {
+	hosts := withPaths(hostsWithChecks("pp"))
+	require.Zero(t, HeedGuesses(hosts, Evaluate(hosts, true))[1])
+	hosts[1].Ejection = EjectedNoReplies
+	require.NotZero(t, HeedGuesses(hosts, Evaluate(hosts, true))[1])
+	hosts[0].Draining = true
+	require.Zero(t, HeedGuesses(hosts, Evaluate(hosts, true))[1])
+}

@@ -33,6 +33,8 @@ func TestWhichUDPFlowsLeaveAPeer(t *testing.T) {
 		"it responds to no ping":     {Host{Stale: true, Unreachable: true}, 0, all},
 		"it has lost its address":    {Host{NoAddrs: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, 0, all},
 		"it drains":                  {Host{Draining: true}, time.Hour, unanswered},
+		"it keeps its bound clients": {Host{Draining: true, Persistent: true}, time.Hour, none},
+		"its path is being probed":   {Host{Paths: []Path{{Frontend: first, Probe: ProbePending}}}, time.Hour, none},
 		"its router is frozen":       {Host{Stale: true, Paths: brokenPaths}, time.Hour, none},
 		"its router has stopped":     {Host{Draining: true, Stopped: true, Paths: brokenPaths}, time.Hour, none},
 		"its router starts":          {Host{Joining: true, Paths: brokenPaths}, time.Hour, none},
@@ -40,6 +42,7 @@ func TestWhichUDPFlowsLeaveAPeer(t *testing.T) {
 		"its path has just broken":   {Host{Paths: brokenPaths}, 29 * time.Second, unanswered},
 		"its path stays broken":      {Host{Paths: brokenPaths}, 30 * time.Second, all},
 		"one of two paths is broken": {Host{Paths: append([]Path{{Frontend: second}}, brokenPaths...)}, time.Hour, none},
+		"the other lacks an address": {Host{Paths: append([]Path{{Frontend: second, NoCounterpart: true}}, brokenPaths...)}, time.Hour, all},
 	} {
 		v := judgeAfter(new(Cutoffs), tt.peer, time.Unix(0, 0), tt.lasted)
 		got := none
@@ -64,4 +67,10 @@ func TestStrictServerGetsNoClientBeforeItsFirstCheck(t *testing.T) {
 	v := Evaluate([]Host{{Local: true, Weight: 1, Strict: true, Check: CheckPending}}, true)[0]
 	require.True(t, v.NoFallback)
 	require.False(t, v.Failing, "it keeps the flows that it has")
+}
+
+func TestDrainReleasesNoFlowThatHasNowhereToGo(t *testing.T) {
+	releases := func(v *Verdict) bool { return v.ReleasesUnreplied }
+	require.Equal(t, "x.", marks(Evaluate(hostsWithChecks("dp"), true), releases))
+	require.Equal(t, "..", marks(Evaluate(hostsWithChecks("df"), true), releases))
 }
