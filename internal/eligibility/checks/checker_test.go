@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -21,8 +23,8 @@ import (
 )
 
 func TestTimeoutsDifferFromFailures(t *testing.T) {
-	results := map[rune]error{'t': fmt.Errorf("reading: %w", context.DeadlineExceeded), 'n': errors.New("no")}
-	for checks, slow := range map[string]string{"ptttpp": ".ssss.", "ptp": ".s.", "pntttpp": ".......", "ptttnt": ".sss..", "tpp": "ss.", "pnpt": "...s"} {
+	results := map[rune]error{'t': fmt.Errorf("reading: %w", context.DeadlineExceeded), 'o': os.ErrDeadlineExceeded, 'n': errors.New("no")}
+	for checks, slow := range map[string]string{"ptttpp": ".ssss.", "ptp": ".s.", "pop": ".s.", "pntttpp": ".......", "ptttnt": ".sss..", "tpp": "ss.", "pnpt": "...s"} {
 		v, got := verdict{fall: 3, rise: 2}, ""
 		for _, c := range checks {
 			v.add(results[c] == nil)
@@ -250,4 +252,50 @@ func TestNextRunLogsOnlyChanges(t *testing.T) {
 		require.Equal(t, 5, reports)
 		require.Regexp(t, `^.*server responds.*\n.*does not respond.*\n.*server responds.*\n$`, log.String())
 	})
+}
+
+// A checkRun is what a checker has done in ten seconds.
+type checkRun struct {
+	checks  int
+	reports []Health
+	log     strings.Builder
+}
+
+// runChecks gives a target's checks some results in turn. The last result repeats.
+func runChecks(t *testing.T, s target, results ...error) *checkRun {
+	r := new(checkRun)
+	s.Check = func(context.Context) error {
+		r.checks++
+		return results[min(r.checks, len(results))-1]
+	}
+	report := func(_ string, healthy, slow bool) {
+		r.reports = append(r.reports, Health{Healthy: healthy, Slow: slow})
+	}
+	c := checker{Services: []target{s}, Report: report, Logger: slog.New(slog.NewTextHandler(&r.log, nil))}
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		c.Run(ctx)
+	})
+	return r
+}
+
+func TestSingleTimeoutIsReported(t *testing.T) {
+	r := runChecks(t, target{}, nil, context.DeadlineExceeded, nil)
+	require.Equal(t, []Health{{Healthy: true}, {Healthy: true, Slow: true}, {Healthy: true}}, r.reports)
+}
+
+// With the greater Rise, the server still counts as unhealthy when its time to start is over.
+func TestServerThatStartsJustAfterItsRouterIsLoggedOnce(t *testing.T) {
+	for _, rise := range []int{1, 5} {
+		r := runChecks(t, target{Schedule: health.Schedule{Rise: rise}}, io.EOF, nil)
+		require.Regexp(t, `^.*server responds.*\n$`, r.log.String(), rise)
+	}
+}
+
+func TestOnlyAServerThatRefusesGetsMoreChecks(t *testing.T) {
+	for result, getsMore := range map[error]bool{nil: false, context.DeadlineExceeded: false, io.EOF: true} {
+		r := runChecks(t, target{FastInterval: restartGrace}, result)
+		require.Equal(t, getsMore, r.checks > 15, "%d checks with the result %v", r.checks, result)
+	}
 }
