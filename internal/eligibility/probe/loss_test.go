@@ -191,3 +191,85 @@ func TestWhatStartsAMeasurement(t *testing.T) {
 		})
 	}
 }
+
+// countMeasurements returns how many measurements run at the next round.
+func (p *pathTable) countMeasurements() int {
+	return len(p.measureLoss(p.nextRound, func(string, int) {}))
+}
+
+func TestLossBeforeAPathWorksStartsNoMeasurement(t *testing.T) {
+	for name, lose := range map[string]func(*pathTable){
+		"probes": func(p *pathTable) { p.playRound(t, noneWorks) },
+		"a report": func(p *pathTable) {
+			list := targetsFor(false, "b")
+			list[0].missed++
+			p.setTargets(list)
+		},
+	} {
+		for _, hasWorked := range []bool{false, true} {
+			p := newTestTable("b")
+			if hasWorked {
+				p.playRound(t, allWork)
+			}
+			lose(p)
+			p.playRound(t, allWork)
+			require.Equal(t, hasWorked, p.countMeasurements() > 0, name)
+		}
+	}
+}
+
+// newTableWithOneGoodPath returns a table with many paths to "b", of which only the first works, and a broken one to "c".
+func newTableWithOneGoodPath(t *testing.T) (*pathTable, []probeTarget) {
+	list := targetsFor(false, "b", "b", "b", "b", "c")
+	for i := 1; i < len(list); i++ {
+		list[i].key.frontend = list[i-1].key.frontend.Next()
+		list[i].peer = 1
+	}
+	p := newTestTable()
+	p.setTargets(list)
+	p.playRound(t, func(x *probe) bool { return x.Peer == 0 })
+	return p, list
+}
+
+// The order in which a map yields the paths must not matter.
+func TestAlertIsMeasuredOnAWorkingPathToItsSender(t *testing.T) {
+	for range 10 {
+		p, _ := newTableWithOneGoodPath(t)
+		p.handleAlert("c")
+		require.Zero(t, p.countMeasurements())
+		p.handleAlert("b")
+		require.Equal(t, 1, p.countMeasurements())
+	}
+}
+
+func TestMeasurementEndsOnlyWithItsOwnPath(t *testing.T) {
+	p, list := newTableWithOneGoodPath(t)
+	p.handleAlert("b")
+	p.setTargets(list[:1])
+	require.Equal(t, 1, p.countMeasurements())
+	p.setTargets(list[1:])
+	require.Zero(t, p.countMeasurements())
+}
+
+func TestAlertsOfManyPeersCostFewProbes(t *testing.T) {
+	peers := strings.Split("bcdefghijk", "")
+	p := newTestTable(peers...)
+	p.playRound(t, allWork)
+	for _, peer := range peers {
+		p.handleAlert(peer)
+	}
+	require.Equal(t, maxMeasurements, p.countMeasurements())
+}
+
+// A path that is known to be lossy keeps showing that.
+func TestAlertEndsAPauseOnlyWithoutAVerdict(t *testing.T) {
+	for percent, measurements := range map[int]int{0: 1, 30: 0} {
+		p := newTestTable("b")
+		p.playRound(t, allWork)
+		p.handleAlert("b")
+		p.meters["b"].percent = percent
+		p.meters["b"].rest(p.nextRound)
+		p.handleAlert("b")
+		require.Equal(t, measurements, p.countMeasurements(), "%d %%", percent)
+	}
+}

@@ -179,3 +179,83 @@ func TestPeersAreNearWithoutProbes(t *testing.T) {
 		require.False(t, d.IsFar)
 	}
 }
+
+// addReplies gives a filter a reply each second, and reports whether the last one has changed the Distance.
+func (f *distanceFilter) addReplies(start time.Time, roundTrips ...time.Duration) (hasChanged bool) {
+	for i, took := range roundTrips {
+		sent := start.Add(time.Duration(i) * time.Second)
+		hasChanged = f.add(sent, sent.Add(took))
+	}
+	return hasChanged
+}
+
+func TestHowManySlowRepliesMakeAPeerFar(t *testing.T) {
+	for name, tt := range map[string]struct {
+		target  probeTarget
+		replies int
+	}{
+		"a new peer":                     {probeTarget{}, minSamples},
+		"one whose handshake was quick":  {probeTarget{handshake: ms}, maxSamples},
+		"one that was far, with a proxy": {probeTarget{handshake: ms, wasFar: true}, 1},
+	} {
+		f := new(pathTable).filterOf(&tt.target)
+		f.addReplies(time.Unix(0, 0), slices.Repeat([]time.Duration{30 * ms}, tt.replies-1)...)
+		require.Equal(t, tt.target.wasFar, f.IsFar, name)
+		f.addReplies(time.Unix(60, 0), 30*ms)
+		require.True(t, f.IsFar, name)
+		require.Equal(t, 30*ms, f.RoundTrip, name)
+	}
+}
+
+func TestWhichRepliesOfANearPeerAreNews(t *testing.T) {
+	const quick = ms / 10
+	start := time.Unix(0, 0)
+	f := new(pathTable).filterOf(&probeTarget{nearUntil: start.Add(nearFor + nearRenewal)})
+	require.True(t, f.addReplies(start, quick), "the first")
+	require.False(t, f.addReplies(start.Add(time.Minute), quick), "the same again")
+	require.True(t, f.addReplies(start.Add(2*nearRenewal), quick), "one that renews its day")
+
+	f = new(pathTable).filterOf(&probeTarget{})
+	f.addReplies(start, quick, 3*ms)
+	slow := slices.Repeat([]time.Duration{120 * ms}, maxSamples-2)
+	require.False(t, f.addReplies(start.Add(time.Minute), slow...), "one of many slow ones")
+	require.True(t, f.addReplies(start.Add(time.Hour), 120*ms), "one that pushes out the quickest")
+}
+
+// The peer has replied slowly to its first probe.
+func TestWhichPathIsTimedBetweenRounds(t *testing.T) {
+	for name, tt := range map[string]struct {
+		isSilent, isNear, isBroken bool
+		isTimed                    bool
+	}{
+		"it may be far":       {isTimed: true},
+		"it is silent":        {isSilent: true},
+		"it is known as near": {isNear: true},
+		"its path has broken": {isBroken: true},
+	} {
+		start := time.Unix(0, 0)
+		list := targetsFor(tt.isSilent, "b")
+		if tt.isNear {
+			list[0].nearUntil = start.Add(nearFor)
+		}
+		p := newTestTable()
+		p.setTargets(list)
+		reply := parsed(t, replyTo(t, p.playRound(t, noneWorks)[0].Packet))
+		p.handleReply(&reply, start.Add(30*ms), func(*probedPath) {})
+		if tt.isBroken {
+			p.replyRounds(t, noneWorks)
+		}
+		require.Equal(t, tt.isTimed, len(p.probeBetweenRounds()) > 0, name)
+	}
+}
+
+func TestOnlyANewVerdictOnDistanceIsLogged(t *testing.T) {
+	f := newFixture(web)
+	before := new(Results)
+	for _, isFar := range []bool{false, true, true, false, false} {
+		now := &Results{distances: map[string]Distance{"b": {IsFar: isFar}}}
+		f.logDistances(before, now)
+		before = now
+	}
+	require.Regexp(t, `^.*peer-far.*\n.*peer-near.*\n$`, f.logged.String())
+}
