@@ -55,9 +55,9 @@ func (s *fourHosts) open(at *host, port int) *connection {
 	return c
 }
 
+// This test runs alone, since one of the documented commands shows the events of the last two seconds.
 func TestOperating(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	t.Parallel()
 	s := newFourHosts(t)
 	s.loadFirstHost()
 	text, err := os.ReadFile(operating)
@@ -196,7 +196,11 @@ func (s *fourHosts) outputOf(name string, args []string) string {
 		other.awaitState(failed, status.Unreachable, status.Dead)
 		return other.mustCarom(name, args...)
 	case "drain":
-		defer time.AfterFunc(2*time.Second, func() { s.closeHeld(func(c *connection) bool { return c.server == "h3" }) }).Stop()
+		drain := h.SpawnForTest(s.t, h.command(name, args...))
+		time.Sleep(2 * time.Second) // The document shows a drain that has to wait.
+		s.closeHeld(func(c *connection) bool { return c.server == "h3" })
+		require.NoError(s.t, drain.Wait(), drain.Output())
+		return drain.Output()
 	}
 	return h.mustCarom(name, args...)
 }
@@ -205,7 +209,8 @@ func (s *fourHosts) outputOf(name string, args []string) string {
 func shape(text string) []string {
 	for _, r := range []struct{ old, new string }{
 		{`#key=\w+`, "#key="},
-		{`(\d+ms|\d+\.\ds|-) +no:`, "0ms no:"}, // the mean wait
+		{`; the open connections decided[^.]*`, ""}, // if the connections have become idle meanwhile
+		{`(\d+ms|\d+\.\ds|-) +no:`, "0ms no:"},      // the mean wait
 		{`\d+(s|m|h\d+m|d)\b`, "0s"},
 		{`\d+`, "0"},
 		{`"?\[(h0 ?)+\]"?`, "[h0]"},
