@@ -83,23 +83,45 @@ func (s *fourHosts) requireExplanations() {
 	for range 200 {
 		at := s.hosts[random.IntN(2)*random.IntN(len(s.hosts))] // mostly the first one
 		conn := s.open(at, 0)
-		x := s.hosts[random.IntN(len(s.hosts))].explain(conn)
-		require.Equal(t, []string{conn.LocalAddr().String(), at.Name(), conn.server}, []string{x.Client.String(), x.EntryHost, x.ServingHost})
-		require.True(t, x.Why.Known)
-		require.Len(t, x.Why.Candidates, len(s.hosts))
+		s.requireExplanation(s.hosts[random.IntN(len(s.hosts))], conn)
 		if conn.isRedirected() {
 			redirected++
 		}
 	}
 	require.Positive(t, redirected)
 	t.Logf("200 of 200 are right, %d of them redirected", redirected)
+
+	// A client's kernel may give one port to several connections, if they dial different hosts.
+	const sharedPort = 20000 // The kernel never chooses this one.
+	first, second := s.open(s.hosts[0], sharedPort), s.open(s.hosts[1], sharedPort)
+	s.requireExplanation(s.hosts[2], first)
+	s.requireExplanation(s.hosts[2], second)
 }
 
-// explain asks a host about a connection.
-func (h *host) explain(conn net.Conn) (x inspect.Explanation) {
+// requireExplanation requires that a host knows a connection's entry host, its serving host, and the reason for the choice.
+func (s *fourHosts) requireExplanation(asked *host, conn *connection) {
+	s.t.Helper()
+	x := asked.explain(conn)
+	require.Equal(s.t, conn.LocalAddr().String(), x.Client.String())
+	require.Equal(s.t, conn.entry, x.EntryHost)
+	require.Equal(s.t, conn.server, x.ServingHost)
+	require.True(s.t, x.Why.Known)
+	require.Len(s.t, x.Why.Candidates, len(s.hosts))
+}
+
+// explain asks a host about a connection. The command prints a line for each connection from the client's port.
+func (h *host) explain(conn net.Conn) inspect.Explanation {
 	h.t.Helper()
-	require.NoError(h.t, json.Unmarshal([]byte(h.mustCarom("explain", "--json", conn.LocalAddr().String())), &x))
-	return x
+	output := h.mustCarom("explain", "--json", conn.LocalAddr().String())
+	for line := range strings.Lines(output) {
+		var x inspect.Explanation
+		require.NoError(h.t, json.Unmarshal([]byte(line), &x), output)
+		if x.Frontend.String() == conn.RemoteAddr().String() {
+			return x
+		}
+	}
+	require.FailNow(h.t, "the connection is not explained", "it has dialled %v:\n%s", conn.RemoteAddr(), output)
+	return inspect.Explanation{}
 }
 
 // awaitRemoval waits until the others serve no connections that were dialled at a host that has left.
