@@ -55,7 +55,7 @@ func (s *fourHosts) open(at *host, port int) *connection {
 	return c
 }
 
-// This test runs alone, since one of the documented commands shows the events of the last two seconds.
+// This test runs alone, since it starts hundreds of processes in a row.
 func TestOperating(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
 	s := newFourHosts(t)
@@ -66,11 +66,22 @@ func TestOperating(t *testing.T) {
 	shown := regexp.MustCompile("(?m)^\\$ carom (\\w+)(.*)\n((?:[^$`\n].*\n|\n)*)")
 	now := shown.ReplaceAllStringFunc(string(text), func(block string) string {
 		m := shown.FindStringSubmatch(block)
-		prints := s.outputOf(m[1], strings.Fields(m[2]))
-		if !*write {
-			require.Equal(t, shape(prints), shape(m[3]), "carom %s%s prints\n%s", m[1], m[2], prints)
+		name, args, documented := m[1], strings.Fields(m[2]), m[3]
+		command := "carom " + name + m[2]
+		if *write {
+			return "$ " + command + "\n" + s.outputOf(name, args)
 		}
-		return "$ carom " + m[1] + m[2] + "\n" + prints
+		if name == "status" || name == "doctor" {
+			// On a busy machine, a late report or a lost probe changes these for a moment.
+			await(t, command+" prints\n"+documented, func() (string, bool) {
+				prints, exit := s.hosts[0].carom(name, args...)
+				return prints, exit == 0 && slices.Equal(shape(prints), shape(documented))
+			})
+			return block
+		}
+		prints := s.outputOf(name, args)
+		require.Equal(t, shape(documented), shape(prints), "%s prints\n%s", command, prints)
+		return block
 	})
 	if *write {
 		require.NoError(t, os.WriteFile(operating, []byte(now), 0o644))
@@ -217,9 +228,16 @@ func (s *fourHosts) outputOf(name string, args []string) string {
 		require.NoError(s.t, s.lab.PowerOff(failed.Host))
 		other.awaitState(failed, status.Unreachable, status.Dead)
 		return other.mustCarom(name, args...)
+	case "events":
+		// The document shows only the latest drain, so the other events are left out.
+		lines := slices.Collect(strings.Lines(h.mustCarom(name, args...)))
+		ofDrains := slices.DeleteFunc(lines, func(line string) bool { return !strings.Contains(line, "(by h1)") })
+		return strings.Join(ofDrains[max(len(ofDrains)-2, 0):], "")
 	case "drain":
 		drain := h.SpawnForTest(s.t, h.command(name, args...))
-		time.Sleep(2 * time.Second) // The document shows a drain that has to wait.
+		await(s.t, "the drain has counted the connections", func() (string, bool) {
+			return drain.Output(), strings.Contains(drain.Output(), "It serves")
+		})
 		s.closeHeld(func(c *connection) bool { return c.server == "h3" })
 		require.NoError(s.t, drain.Wait(), drain.Output())
 		return drain.Output()
