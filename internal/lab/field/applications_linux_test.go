@@ -203,7 +203,8 @@ func outliveRouters(s *site) {
 	if s.control {
 		return
 	}
-	require.Subset(s.t, servers, []string{"h1", "h2", "h3"})
+	require.Subset(s.t, servers[:clients], []string{"h1", "h2", "h3"})
+	require.Subset(s.t, servers[clients:], []string{"h1", "h2", "h3"})
 	// resume lets the players send once a flow that had been forgotten could get any host.
 	resume := func() {
 		s.startRouters()
@@ -214,6 +215,13 @@ func outliveRouters(s *site) {
 	require.NoError(s.t, h3.router.Signal(unix.SIGSTOP))
 	h1.awaitLog("event=host-silent")
 	require.NoError(s.t, h3.router.Signal(unix.SIGCONT))
+	// The router's first report may overtake its first heartbeat. Until that heartbeat, a datapath in user space drops
+	// the redirected datagrams. So one player of each family finds out when h3 is back, and leaves the game.
+	for _, k := range kinds {
+		i := slices.IndexFunc(players, func(c *connection) bool { return c.server == "h3" && c.dialled() == k.to })
+		players[i].repeatUntilReplied(s.t)
+		players = slices.Delete(players, i, i+1)
+	}
 	resume()
 
 	for _, signal := range []unix.Signal{unix.SIGKILL, unix.SIGTERM} {

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -87,6 +88,11 @@ func (c *connection) isUDP() bool { return c.LocalAddr().Network() == "udp" }
 
 func (c *connection) isRedirected() bool { return c.server != c.entry }
 
+// dialled returns the address that the client has dialled.
+func (c *connection) dialled() netip.Addr {
+	return netip.MustParseAddrPort(c.RemoteAddr().String()).Addr()
+}
+
 // hasOtherPort reports whether the server sees another port than the client's.
 func (c *connection) hasOtherPort() bool {
 	return c.seen.Port() != netip.MustParseAddrPort(c.LocalAddr().String()).Port()
@@ -114,6 +120,20 @@ func (c *connection) exchange() error {
 		return fmt.Errorf("dialled at %s and served by %s, which sees %v: %w", c.entry, c.server, c.seen, err)
 	}
 	return nil
+}
+
+// repeatUntilReplied sends a datagram again and again, until a reply comes. Replies to the other tries may follow, so
+// the connection is of no further use.
+func (c *connection) repeatUntilReplied(t *testing.T) {
+	t.Helper()
+	await(t, c.server+" replies", func() (string, bool) {
+		_ = c.SetDeadline(time.Now().Add(pollInterval))
+		_, err := io.WriteString(c, "hello")
+		if err == nil {
+			_, err = c.Read(make([]byte, 128))
+		}
+		return fmt.Sprint(err), err == nil
+	})
 }
 
 // closeByServer makes the server close a new connection first, so that its end stays in TIME_WAIT.
