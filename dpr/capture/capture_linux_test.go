@@ -48,8 +48,9 @@ type host struct {
 
 // A world has a client, a host a that redirects all flows, and a host b that serves them.
 type world struct {
-	client *lab.Host
-	a, b   *host
+	client  *lab.Host
+	a, b    *host
+	cleanup func(func()) // the test's
 }
 
 func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
@@ -60,7 +61,7 @@ func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
 		require.NoError(t, h.SetSysctl("net.ipv4.conf.all.rp_filter", "1"))
 		return h
 	}
-	w := &world{client: add("client", 101), a: startHost(t, add("a", 1), mode), b: startHost(t, add("b", 2), mode)}
+	w := &world{client: add("client", 101), a: startHost(t, add("a", 1), mode), b: startHost(t, add("b", 2), mode), cleanup: t.Cleanup}
 	for _, self := range []*host{w.a, w.b} {
 		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host), Flags: lb.Draining}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
 		hosts[self.Name()[0]-'a'].Flags |= lb.Local
@@ -180,11 +181,15 @@ func (w *world) ask(network string, addr netip.Addr, port uint16, data []byte) s
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	c, err := w.client.DialContext(ctx, network, netip.AddrPortFrom(addr, port).String())
+	c, err := w.client.DialFromOwnPort(ctx, network, netip.AddrPortFrom(addr, port).String())
 	if err != nil {
 		return ""
 	}
-	defer c.Close()
+	if network == "tcp" {
+		defer c.Close()
+	} else {
+		w.cleanup(func() { c.Close() }) // The routers remember the flow, so no later one may get its port.
+	}
 	c.SetDeadline(time.Now().Add(patience))
 	go c.Write(data)
 	got := make([]byte, 1+len(data))

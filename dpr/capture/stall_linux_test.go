@@ -33,7 +33,7 @@ func (w *world) dial(t *testing.T, network string, addr netip.Addr, length int) 
 	if network == "tcp" {
 		port = webPort
 	}
-	c, err := w.client.DialContext(t.Context(), network, netip.AddrPortFrom(addr, port).String())
+	c, err := w.client.DialFromOwnPort(t.Context(), network, netip.AddrPortFrom(addr, port).String())
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	s := &session{Conn: c, isTCP: network == "tcp", request: make([]byte, length)}

@@ -132,7 +132,7 @@ type connection struct {
 
 func dial(t *testing.T, client *lab.Host, frontend netip.Addr) *connection {
 	t.Helper()
-	c, err := client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(frontend, 80).String())
+	c, err := client.DialFromOwnPort(t.Context(), "tcp", netip.AddrPortFrom(frontend, 80).String())
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))

@@ -77,6 +77,30 @@ func TestHostsReachEachOther(t *testing.T) {
 	require.ErrorContains(t, err, "unable to parse IP")
 }
 
+func TestOwnPortIsNotShared(t *testing.T) {
+	l := NewForTest(t)
+	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"))
+	require.NoError(t, err)
+	require.NoError(t, h.SetSysctl("net.ipv4.ip_local_port_range", "20000 20001"))
+	ln, err := h.Listen("tcp", ":80")
+	require.NoError(t, err)
+	defer ln.Close()
+
+	// countPorts dials three addresses, and returns how many of the connections have got a port.
+	countPorts := func(dial func(context.Context, string, string) (net.Conn, error)) (n int) {
+		for _, address := range []string{"127.0.0.1:80", "127.0.0.2:80", "127.0.0.3:80"} {
+			if c, err := dial(t.Context(), "tcp", address); err == nil {
+				t.Cleanup(func() { c.Close() })
+				n++
+			}
+		}
+		return n
+	}
+	require.Equal(t, 2, countPorts(h.DialFromOwnPort))
+	require.NoError(t, h.SetSysctl("net.ipv4.ip_local_port_range", "20002 20003"))
+	require.Equal(t, 3, countPorts(h.DialContext), "the control")
+}
+
 // Both ends of the narrow link are routers. A host with a larger MTU on that link would lose
 // its long frames, and nobody would tell it.
 func TestRouterWithSmallerMTU(t *testing.T) {

@@ -98,6 +98,10 @@ func (c *connection) hasOtherPort() bool {
 	return c.seen.Port() != netip.MustParseAddrPort(c.LocalAddr().String()).Port()
 }
 
+// needsCarom reports whether the connection's packets are forwarded or rewritten. That may be so although it is not
+// redirected: the client's kernel now and then gives it the port of a connection to another host.
+func (c *connection) needsCarom() bool { return c.isRedirected() || c.hasOtherPort() }
+
 // exchange sends several full-size segments, or a datagram of several fragments, and compares what comes
 // back.
 func (c *connection) exchange() error {
@@ -253,7 +257,7 @@ func (s *site) exchangeOnAll() {
 func (s *site) exchangeWithoutRouters() {
 	s.t.Helper()
 	s.exchangeOn(slices.DeleteFunc(slices.Clone(s.held), func(c *connection) bool {
-		return s.datapath == userspace && (c.isRedirected() || c.hasOtherPort())
+		return s.datapath == userspace && c.needsCarom()
 	}))
 }
 

@@ -156,7 +156,7 @@ type conn struct {
 func dial(from *lab.Host, to netip.AddrPort) (*conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	c, err := from.DialContext(ctx, "tcp", to.String())
+	c, err := from.DialFromOwnPort(ctx, "tcp", to.String())
 	if err != nil {
 		return nil, err
 	}
