@@ -33,7 +33,7 @@ var attackSituations = []situation{
 	{name: "forged", noNAT: true, arrange: func(s *site) { s.configureAll("services", webRoundRobin) }, play: forgeHandshakes},
 	{
 		// Each SYN has a request, which servers take without a cookie. No SYN-ACK leaves h2.
-		name: "fast-open", manual: true,
+		name: "fast-open", manual: true, warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			s.shellOnAll("echo $((0x603)) >/proc/sys/net/ipv4/tcp_fastopen")
