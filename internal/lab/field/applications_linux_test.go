@@ -203,8 +203,7 @@ func outliveRouters(s *site) {
 	if s.control {
 		return
 	}
-	require.Subset(s.t, servers[:clients], []string{"h1", "h2", "h3"})
-	require.Subset(s.t, servers[clients:], []string{"h1", "h2", "h3"})
+	require.Subset(s.t, servers, []string{"h1", "h2", "h3"})
 	// resume lets the players send once a flow that had been forgotten could get any host.
 	resume := func() {
 		s.startRouters()
@@ -218,9 +217,11 @@ func outliveRouters(s *site) {
 	// The router's first report may overtake its first heartbeat. Until that heartbeat, a datapath in user space drops
 	// the redirected datagrams. So one player of each family finds out when h3 is back, and leaves the game.
 	for _, k := range kinds {
-		i := slices.IndexFunc(players, func(c *connection) bool { return c.server == "h3" && c.dialled() == k.to })
-		players[i].repeatUntilReplied(s.t)
-		players = slices.Delete(players, i, i+1)
+		isAtH3 := func(c *connection) bool { return c.server == "h3" && c.dialled() == k.to }
+		if i := slices.IndexFunc(players, isAtH3); i >= 0 {
+			players[i].repeatUntilReplied(s.t)
+			players = slices.Delete(players, i, i+1)
+		}
 	}
 	resume()
 

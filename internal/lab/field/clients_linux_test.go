@@ -130,7 +130,7 @@ func (c *connection) exchange() error {
 // the connection is of no further use.
 func (c *connection) repeatUntilReplied(t *testing.T) {
 	t.Helper()
-	await(t, c.server+" replies", func() (string, bool) {
+	await(t, "a datagram gets a reply", func() (string, bool) {
 		_ = c.SetDeadline(time.Now().Add(pollInterval))
 		_, err := io.WriteString(c, "hello")
 		if err == nil {
