@@ -14,7 +14,6 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -124,20 +123,6 @@ func (c *connection) exchange() error {
 		return fmt.Errorf("dialled at %s and served by %s, which sees %v: %w", c.entry, c.server, c.seen, err)
 	}
 	return nil
-}
-
-// repeatUntilReplied sends a datagram again and again, until a reply comes. Replies to the other tries may follow, so
-// the connection is of no further use.
-func (c *connection) repeatUntilReplied(t *testing.T) {
-	t.Helper()
-	await(t, "a datagram gets a reply", func() (string, bool) {
-		_ = c.SetDeadline(time.Now().Add(pollInterval))
-		_, err := io.WriteString(c, "hello")
-		if err == nil {
-			_, err = c.Read(make([]byte, 128))
-		}
-		return fmt.Sprint(err), err == nil
-	})
 }
 
 // closeByServer makes the server close a new connection first, so that its end stays in TIME_WAIT.
