@@ -42,7 +42,7 @@ func (e control) RenewTemplate(f *FlowInfo, now time.Time) {
 	}
 	if f.Proto == TCP {
 		// Only the serving host knows that a connection is real.
-		if f.Peer == "" && f.State == flowstate.Established && !e.isUnconfirmed(&key) {
+		if f.Peer == "" && f.State == flowstate.Established {
 			e.proveClient(v, &key, e.clock(now))
 		}
 		return
@@ -60,13 +60,6 @@ func (e control) RenewTemplate(f *FlowInfo, now time.Time) {
 	} else if host := b.findID(f.Peer); host.KeepsClients() && slot.admitsUDPClient(s) && slot.add() {
 		slot.bind(host.Hash)
 	}
-}
-
-// isUnconfirmed reports whether only the client says that a connection of the table is open.
-func (e *Engine) isUnconfirmed(key *flowtable.Key) bool {
-	shard, entry := e.table.Find(key)
-	defer shard.Unlock()
-	return entry != nil && stateOf(entry) == flowstate.Unconfirmed
 }
 
 // MergeTemplates takes in templates of a persistent service, from a peer or from a file. It leaves out those whose time
