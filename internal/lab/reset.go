@@ -50,6 +50,27 @@ func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
 	return errors.Join(fmt.Errorf("lab: a stray packet to %v gets no reset", to), err)
 }
 
+// NextSeq returns the sequence number of the next byte that is written to a connection. Nobody may use the connection
+// meanwhile.
+func NextSeq(c *net.TCPConn) (uint32, error) {
+	const sendQueue = 2 // TCP_SEND_QUEUE of linux/tcp.h
+	raw, err := c.SyscallConn()
+	if err == nil {
+		err = setRepair(raw, unix.TCP_REPAIR_ON)
+	}
+	if err != nil {
+		return 0, err
+	}
+	var seq int
+	failed := raw.Control(func(fd uintptr) {
+		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR_QUEUE, sendQueue)
+		if err == nil {
+			seq, err = unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_QUEUE_SEQ)
+		}
+	})
+	return uint32(seq), errors.Join(failed, err, setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP))
+}
+
 func setRepair(c syscall.RawConn, mode int) (err error) {
 	failed := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, mode) })
 	return errors.Join(failed, err)
