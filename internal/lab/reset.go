@@ -53,7 +53,7 @@ func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
 // NextSeq returns the sequence number of the next byte that is written to a connection. Nobody may use the connection
 // meanwhile.
 func NextSeq(c *net.TCPConn) (uint32, error) {
-	const sendQueue = 2 // TCP_SEND_QUEUE of linux/tcp.h
+	const sendQueue = 2 // TCP_SEND_QUEUE of <linux/tcp.h>
 	raw, err := c.SyscallConn()
 	if err == nil {
 		err = setRepair(raw, unix.TCP_REPAIR_ON)
