@@ -23,7 +23,7 @@ func TestFlowsThatShareACount(t *testing.T) {
 	forget := k.install(t, s, l2Peer)
 	require.Equal(t, "pass, local", verdict(other))
 	k.install(t, other, l2Peer)()
-	for f := range k.flows.Flows() {
+	for f := range k.flows.Flows().All {
 		key := keyOf(&f)
 		require.Error(t, table.add(&key, new(datapathFlow)))
 		key.FrontendPort++
@@ -45,7 +45,7 @@ func TestFewFlowsAreLookedUp(t *testing.T) {
 		t.Helper()
 		_, _, all := table.lookUpAll()
 		require.Equal(t, isLookedUp, all)
-		require.Len(t, slices.Collect(k.flows.Flows()), n)
+		require.Len(t, slices.Collect(k.flows.Flows().All), n)
 	}
 	requireFlows(0, true)
 	s := k.addrsOf(0)
