@@ -378,7 +378,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 			serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
 			got, took := sendSYNBurst(t, w, e, a, client, syns)
 			require.Positive(t, got.LimitedSYN)
-			require.LessOrEqual(t, float64(got.CapturedSYN), 1+rate*(took+synBurst).Seconds())
+			require.LessOrEqual(t, float64(got.CapturedSYN), float64(1+datapath.SYNBurst(rate))+rate*took.Seconds())
 
 			// With no token left, clients connect, and other packets reach the engine.
 			bucket, empty := e.dp.progs.objects.SynBucket, datapathBucket{FullAt: 1 << 62}

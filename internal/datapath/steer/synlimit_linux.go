@@ -1,0 +1,66 @@
+package steer
+
+import (
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+)
+
+// chainLimited gets the SYNs above the rate. Its first rule only counts them.
+const chainLimited = "limited"
+
+// writeSYNLimit adds the rules that bring SYNs to the engine, and leave those above the rate to the kernel.
+func (r *ruleset) writeSYNLimit(t *table) {
+	var limit match
+	if r.synRate > 0 {
+		limit = rateLimit(r.synRate, datapath.SYNBurst(r.synRate))
+	}
+	t.addChain(chainLimited)
+	t.addRule("own_tcp", isSYN, limit, tryCapture)
+	t.addRule("own_tcp", isSYN, goTo(chainLimited))
+	t.addRule(chainLimited, match{&expr.Counter{}})
+	t.addRule(chainLimited, alive, t.collides(), drop)
+}
+
+// limitedSYNs counts the SYNs above the rate. The kernel's counters begin at 0 whenever the rules are written.
+type limitedSYNs struct {
+	total    uint64
+	lastRead [len(families)]uint64
+}
+
+// LimitedSYNs returns how many SYNs this Device's rules have left to the kernel because of Config.SYNRate.
+func (d *Device) LimitedSYNs() uint64 {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.readLimitedSYNs()
+	return d.limited.total
+}
+
+// readLimitedSYNs adds what the kernel has counted since the last call. The caller holds mu.
+func (d *Device) readLimitedSYNs() {
+	for i, f := range families {
+		if d.released || d.ruleCounts[i] == 0 {
+			continue
+		}
+		if n := f.readCounter(d.nft, chainLimited); n > d.limited.lastRead[i] {
+			d.limited.total += n - d.limited.lastRead[i]
+			d.limited.lastRead[i] = n
+		}
+	}
+}
+
+// readCounter returns the packets of the counter with which a chain begins. It returns 0 if the table is damaged, which
+// Run repairs and reports.
+func (f *family) readCounter(c *conn, chain string) uint64 {
+	rules, err := c.dump(nftKind(unix.NFT_MSG_GETRULE), f.tableHeader(tableName), stringAttr(unix.NFTA_RULE_CHAIN, chain))
+	if err != nil || len(rules) == 0 {
+		return 0
+	}
+	counter := findAttr(rules[0][nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
+	packets := findAttr(counter, unix.NFTA_COUNTER_PACKETS)
+	if len(packets) != 8 {
+		return 0
+	}
+	return big.Uint64(packets)
+}
