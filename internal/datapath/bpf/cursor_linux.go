@@ -31,7 +31,7 @@ func newMapCursor[V any](read batchReader[V]) *mapCursor[V] {
 
 // next returns another flow, which is valid until the following call. It fails at the map's end, and after an error.
 func (c *mapCursor[V]) next() (key *datapathFlowKey, value *V, ok bool) {
-	for c.needsBatch() {
+	for c.taken == c.filled {
 		if c.isLastBatch || c.err != nil {
 			return nil, nil, false
 		}
@@ -42,7 +42,8 @@ func (c *mapCursor[V]) next() (key *datapathFlowKey, value *V, ok bool) {
 	return &c.keys[i], &c.values[i], true
 }
 
-func (c *mapCursor[V]) needsBatch() bool { return c.taken == c.filled }
+// isAtFirstOfBatch reports whether the flow that next has returned is the first of its batch.
+func (c *mapCursor[V]) isAtFirstOfBatch() bool { return c.taken == 1 }
 
 func (c *mapCursor[V]) readBatch() {
 	n, err := c.read(&c.position, c.keys, c.values)

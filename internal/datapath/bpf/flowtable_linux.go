@@ -12,6 +12,9 @@ import (
 
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // A flowTable is the kernel's map of flows with the filter in front of it; see flow_filter in maps.h.
@@ -20,6 +23,8 @@ type flowTable struct {
 	entries *ebpf.Map
 	filter  []atomic.Uint32 // shared with the kernel
 	udp     atomic.Int32    // how many flows are UDP
+	// total is a cheap estimate of size, which corrects it. It misses the rare flows that the programs remove.
+	total atomic.Int32
 
 	// keys spare a walk over all buckets while the flows are few. They are only a hint: some may be gone, and
 	// some missing, which the filter reveals.
@@ -49,6 +54,7 @@ func (t *flowTable) adjustFilter(key *datapathFlowKey, change int32) uint32 {
 	if key.Protocol == protocolUDP && change != 0 { // the programs remove only TCP flows
 		t.udp.Add(change)
 	}
+	t.total.Add(change)
 	return t.filter[int(htons(key.ClientPort))%len(t.filter)].Add(uint32(change))
 }
 
@@ -79,13 +85,27 @@ func (t *flowTable) rawMapCall(command uintptr, key *datapathFlowKey, f *datapat
 	return nil
 }
 
-var errUDPShare = errors.New("bpf: UDP flows fill their half of the map")
+var errNoRoomForUDP = errors.New("bpf: the rest of the map is for TCP")
 
-func (t *flowTable) maxUDP() int { return max(int(t.entries.MaxEntries())/2, 1) }
+// udpUsage returns how many UDP flows are lasting, and how many may be.
+func (t *flowTable) udpUsage() flowcount.Usage {
+	udp := int(t.udp.Load())
+	limit := flowstate.MaxLastingUDP(int(t.entries.MaxEntries()), int(t.total.Load())-udp)
+	return flowcount.Usage{Used: min(udp, limit), Limit: limit}
+}
 
-// add fails if the flow is there already, or if the map is full. UDP flows get only half of it, since
-// anybody can forge them.
+// hasRoomForUDP reports whether another UDP flow may be added. Anybody can forge them, and the map evicts nothing. So
+// beyond half of the map, they must leave an eighth free for the next TCP connections.
+func (t *flowTable) hasRoomForUDP() bool {
+	size := int32(t.entries.MaxEntries())
+	return 2*t.udp.Load() < size || size-t.total.Load() > size/8
+}
+
+// add fails if the flow is there already, or if the map has no room for it.
 func (t *flowTable) add(key *datapathFlowKey, f *datapathFlow) error {
+	if key.Protocol == protocolUDP && !t.hasRoomForUDP() {
+		return errNoRoomForUDP
+	}
 	return t.addWith(key, func() error { return t.rawMapCall(unix.BPF_MAP_UPDATE_ELEM, key, f, unix.BPF_NOEXIST) })
 }
 
@@ -95,9 +115,6 @@ func (t *flowTable) restore(key *datapathFlowKey, f *datapathFlow) error {
 }
 
 func (t *flowTable) addWith(key *datapathFlowKey, update func() error) error {
-	if key.Protocol == protocolUDP && int(t.udp.Load()) >= t.maxUDP() {
-		return errUDPShare
-	}
 	t.adjustFilter(key, 1)
 	if err := update(); err != nil {
 		t.adjustFilter(key, -1)
@@ -128,6 +145,7 @@ func (t *flowTable) size() (n int) {
 	for i := range t.filter {
 		n += int(t.filter[i].Load())
 	}
+	t.total.Store(int32(n))
 	return n
 }
 

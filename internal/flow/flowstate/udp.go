@@ -21,6 +21,13 @@ func OfUDP(datagrams int) State {
 	return UDPNew
 }
 
+// MaxLastingUDP returns how many UDP flows may be lasting in a table that also has so many TCP flows. A lasting flow has
+// the timeout of UDPFlow, and never gives way to another. All further ones are treated as UDPNew.
+//
+// Most lasting flows are long over, and anybody can forge them. So they get only half of the room that TCP leaves, and
+// the other half keeps new flows coming.
+func MaxLastingUDP(maxFlows, tcpFlows int) int { return (maxFlows - tcpFlows + 1) / 2 }
+
 // UDPTimeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
 type UDPTimeouts struct{ New, Flow time.Duration }
 

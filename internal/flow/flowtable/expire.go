@@ -3,6 +3,7 @@ package flowtable
 import (
 	"iter"
 	"math"
+	"slices"
 )
 
 // expireBatch is how many entries Expire removes under one lock: a packet that waits for
@@ -82,14 +83,20 @@ func (t *Table) Len() int { return int(min(t.live.Load(), t.max)) }
 // Cap returns Config.MaxFlows.
 func (t *Table) Cap() int { return int(t.max) }
 
-// Count returns the number of entries of a class. It locks one shard after another.
-func (t *Table) Count(class Class) int {
+// Count returns the number of entries of a class. It takes no lock.
+func (t *Table) Count(class Class) int { return int(t.count[class].Load()) }
+
+// FillsHalf reports whether the entries of a class take at least half of the table.
+func (t *Table) FillsHalf(class Class) bool { return 2*int64(t.Count(class)) >= t.max }
+
+// Lasting returns the number of entries that are never evicted. It takes no lock, and may briefly be off by those that
+// other goroutines are adding or moving.
+func (t *Table) Lasting() int {
 	n := 0
-	for i := range t.shards {
-		s := &t.shards[i]
-		s.mu.Lock()
-		n += s.count[class]
-		s.mu.Unlock()
+	for class := range Class(Classes) {
+		if !slices.Contains(t.evict, class) {
+			n += t.Count(class)
+		}
 	}
 	return n
 }

@@ -71,11 +71,6 @@ func (s *Shard) isAwaiting(k *Key) bool {
 	return len(s.awaiting) > 0 && slices.Contains(s.awaiting, *k)
 }
 
-// FillsHalf reports whether the entries of a class take at least half of the shard's share of the table.
-func (s *Shard) FillsHalf(c Class) bool {
-	return int64(s.count[c])*int64(len(s.table.shards))*2 >= s.table.max
-}
-
 // Lookup returns the entry of a key whose hash is h, or nil if there is none.
 func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 	b := &s.buckets[bucketOf(s.buckets, hashOf(h))]
@@ -101,7 +96,7 @@ func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 // If the table is full, an entry of this shard is evicted, as Config.Evict says. If there is none to evict, Insert
 // returns nil.
 func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
-	if !s.reserve() && !s.evict() {
+	if !s.reserve() && !s.evict(now) {
 		return nil
 	}
 	i := s.allocate()
@@ -112,6 +107,7 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 	e.fill(k, now, start)
 	s.addLink(i, e, h)
 	s.link(i, e, start.Class, now)
+	s.table.count[start.Class].Add(1)
 	return e
 }
 
@@ -135,22 +131,25 @@ func (t *Table) claim() bool {
 }
 
 // evict removes the first entry that may be evicted, and keeps its room claimed.
-func (s *Shard) evict() bool {
+func (s *Shard) evict(now uint32) bool {
 	for _, c := range s.table.flooding {
-		if s.FillsHalf(c) && s.evictFrom(c) {
+		if s.table.FillsHalf(c) && s.evictFrom(c, now) {
 			return true
 		}
 	}
-	return slices.ContainsFunc(s.table.evict, s.evictFrom)
+	return slices.ContainsFunc(s.table.evict, func(c Class) bool { return s.evictFrom(c, now) })
 }
 
-// evictFrom removes the oldest entry of a class, if there is one.
-func (s *Shard) evictFrom(c Class) bool {
+// evictFrom removes the oldest entry of a class, unless there is none or it is spared.
+func (s *Shard) evictFrom(c Class, now uint32) bool {
 	i := s.entries[s.ring(c)].succ
 	for i != s.ring(c) && s.isAwaiting(&s.entries[i].Key) {
 		i = s.entries[i].succ
 	}
 	if i == s.ring(c) {
+		return false
+	}
+	if s.table.spare != nil && s.table.spare(&s.entries[i], now) {
 		return false
 	}
 	s.remove(&s.entries[i], Evicted)
@@ -183,7 +182,13 @@ func (s *Shard) Move(e *Entry, class Class, now uint32) {
 	}
 }
 
-func (s *Shard) move(e *Entry, class Class, now uint32) { s.link(s.unlink(e), e, class, now) }
+func (s *Shard) move(e *Entry, class Class, now uint32) {
+	if was := e.Class(); was != class {
+		s.table.count[was].Add(-1)
+		s.table.count[class].Add(1)
+	}
+	s.link(s.unlink(e), e, class, now)
+}
 
 // Delete removes an entry.
 func (s *Shard) Delete(e *Entry) {
@@ -196,6 +201,7 @@ func (s *Shard) remove(e *Entry, cause Cause) {
 	if s.table.onRemove != nil {
 		s.table.onRemove(e, cause)
 	}
+	s.table.count[e.Class()].Add(-1)
 	i := s.unlink(e)
 	s.removeLink(i, e)
 	e.setStatus(Status(unused) << classBits) // without flags, for readers that hold no lock
@@ -220,7 +226,6 @@ func (s *Shard) link(i uint32, e *Entry, class Class, now uint32) {
 	if e.Class() != class || e.Touched() != now { // otherwise it is new
 		e.touch(class, now)
 	}
-	s.count[class]++
 }
 
 // unlink removes an entry from the ring of its class and returns its index.
@@ -229,6 +234,5 @@ func (s *Shard) unlink(e *Entry) uint32 {
 	i := before.succ
 	before.succ = e.succ
 	after.prev = e.prev
-	s.count[e.Class()]--
 	return i
 }

@@ -54,12 +54,12 @@ func TestDeleteIf(t *testing.T) {
 	require.False(t, has(table, keys[1]), "and its shard is unlocked")
 }
 
-func TestClassFillsHalfOfAShard(t *testing.T) {
+func TestClassFillsHalfOfATable(t *testing.T) {
 	table := newTable(t, Config{MaxFlows: 10, Shards: 1})
 	for n := range 6 {
 		with(table, key(n), func(s *Shard, _ *Entry) {
-			require.Equal(t, n >= 5, s.FillsHalf(established))
-			require.False(t, s.FillsHalf(closed))
+			require.Equal(t, n >= 5, s.table.FillsHalf(established))
+			require.False(t, s.table.FillsHalf(closed))
 		})
 		insert(table, key(n), established, 0)
 	}
