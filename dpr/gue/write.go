@@ -7,11 +7,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 const (
 	// sendBatch is the most messages in one system call, and sendBytes the room for them.
-	sendBatch = 64
+	sendBatch = 64*batchsize.Normal + 2*batchsize.Tiny
 	sendBytes = 128 << 10
 
 	// Linux's limits for one message with UDP GSO.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 // A flowTable is the kernel's map of flows with the filter in front of it; see flow_filter in maps.h.
@@ -33,8 +34,9 @@ type flowTable struct {
 	maxKeys int
 }
 
-// bucketsPerLookup is about how many empty buckets the kernel visits in the time of one system call.
-const bucketsPerLookup = 1024
+// bucketsPerLookup is about how many empty buckets the kernel visits in the time of one system call. With tiny
+// batches it is overstated, so that even the few flows of a test are read in batches.
+const bucketsPerLookup = 1024*batchsize.Normal + 16384*batchsize.Tiny
 
 func openFlowTable(entries, filter *ebpf.Map) (*flowTable, error) {
 	b, err := mapShared(filter, int(filter.ValueSize()))

@@ -4,11 +4,13 @@ import (
 	"iter"
 	"math"
 	"slices"
+
+	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 // expireBatch is how many entries Expire removes under one lock: a packet that waits for
 // the lock waits tens of microseconds at worst.
-const expireBatch = 64
+const expireBatch = 64*batchsize.Normal + 2*batchsize.Tiny
 
 // Expire removes entries whose idle timeout has passed, and returns their number. It looks
 // at no more than max of them, so its time is limited; the next call continues with the
@@ -107,7 +109,8 @@ func (t *Table) Lasting() int {
 // may be seen or not.
 func (t *Table) All() iter.Seq[Entry] {
 	return func(yield func(Entry) bool) {
-		var chunk [32]Entry // 2 KiB of stack
+		const chunkLen = 32*batchsize.Normal + 3*batchsize.Tiny
+		var chunk [chunkLen]Entry // 2 KiB of stack
 		for i := range t.shards {
 			for pos, n := 0, 0; pos >= 0; {
 				n, pos = t.shards[i].copy(chunk[:], pos)
@@ -159,7 +162,7 @@ func (t *Table) TouchedSince(class Class, since uint32) (entries []Entry) {
 // copy fills chunk with entries, starting at the shard's position pos. It returns their
 // number and the next position, which is negative at the end.
 func (s *Shard) copy(chunk []Entry, pos int) (n, next int) {
-	const maxScan = 1024 // slots, so that it does not scan a nearly empty slab under one lock
+	const maxScan = 1024*batchsize.Normal + 5*batchsize.Tiny // slots, so that it does not scan a nearly empty slab under one lock
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	used := s.entries[s.base:s.used]
