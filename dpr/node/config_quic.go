@@ -2,7 +2,6 @@ package node
 
 import (
 	"fmt"
-	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -49,11 +48,11 @@ func (c *Config) listUnlistedQUIC(host network.Stack) (warnings []string) {
 		}
 		for _, ports := range s.Ports() {
 			isListed := func(other Service) bool { return other.Proto == dpr.UDP && other.hasPort(ports.First) }
-			hasSocket := func(a netip.Addr) bool {
-				listens, err := host.HasListener(dpr.UDP, a, ports.First)
-				return listens && err == nil
+			if slices.ContainsFunc(c.Services, isListed) {
+				continue
 			}
-			if !slices.ContainsFunc(c.Services, isListed) && slices.ContainsFunc(s.Addrs, hasSocket) {
+			listens, err := host.HasListener(dpr.UDP, s.Addrs, [2]uint16{ports.First, ports.First})
+			if listens && err == nil {
 				warnings = append(warnings, fmt.Sprintf("service %s is persistent, and a UDP socket listens on its port %d, so clients that "+
 					"change to HTTP/3 lose their host: add a service with protocol: quic and port: %[2]d", s.Name, ports.First))
 			}

@@ -1,0 +1,67 @@
+package network
+
+import (
+	"net"
+	"os/exec"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func TestListenersInWideRanges(t *testing.T) {
+	l := lab.NewForTest(t)
+	skip.Without(t, "nft")
+	h := addBareHost(t, l, "h", "192.0.2.1/24", "192.0.2.2/24", "2001:db8::1/64")
+	_, err := h.Run(exec.Command("nft", `table inet t { chain c { type nat hook prerouting priority dstnat
+		tcp dport 15000 redirect to :45000
+		tcp dport 20000-30000 redirect to :8080
+		tcp dport 35000 dnat ip to 10.0.0.2
+		udp dport 1000-9000 dnat ip to 192.0.2.2; }; }`))
+	require.NoError(t, err)
+	require.NoError(t, h.Do(func() error {
+		tcp, err := net.Listen("tcp6", ":45000")
+		if err != nil {
+			return err
+		}
+		t.Cleanup(func() { tcp.Close() })
+		udp, err := net.ListenPacket("udp", "192.0.2.2:5000")
+		if err == nil {
+			t.Cleanup(func() { udp.Close() })
+		}
+		return err
+	}))
+	host := h.open(t, "192.0.2.1")
+	addrs := ips("192.0.2.1", "2001:db8::1")
+
+	for _, row := range []struct {
+		name    string
+		proto   dpr.Proto
+		ports   [2]uint16
+		listens bool
+	}{
+		{"the first port", dpr.TCP, [2]uint16{45000, 50000}, true},
+		{"the last port", dpr.TCP, [2]uint16{40000, 45000}, true},
+		{"below the server", dpr.TCP, [2]uint16{40000, 44999}, false},
+		{"above the server", dpr.TCP, [2]uint16{45001, 65535}, false},
+		{"the other protocol", dpr.UDP, [2]uint16{40000, 50000}, false},
+		{"led to a server", dpr.TCP, [2]uint16{10000, 19000}, true},
+		{"led to a stopped server", dpr.TCP, [2]uint16{19000, 31000}, false},
+		{"led to a container", dpr.TCP, [2]uint16{31000, 39000}, true},
+		{"led to another address", dpr.UDP, [2]uint16{100, 5000}, true},
+		{"led to free ports of another address", dpr.UDP, [2]uint16{100, 4999}, false},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			allocations := testing.AllocsPerRun(5, func() {
+				listens, err := host.HasListener(row.proto, addrs, [2]uint16{21, 21}, row.ports)
+				require.NoError(t, err)
+				require.Equal(t, row.listens, listens)
+			})
+			// Each walk through the rules allocates, so this counts the work without a clock.
+			require.Less(t, int(allocations), int(row.ports[1]-row.ports[0]), "the rules are followed for each port")
+		})
+	}
+}
