@@ -88,8 +88,8 @@ func (t *Table) Cap() int { return int(t.max) }
 // Count returns the number of entries of a class. It takes no lock.
 func (t *Table) Count(class Class) int { return int(t.count[class].Load()) }
 
-// FillsHalf reports whether the entries of a class take at least half of the table.
-func (t *Table) FillsHalf(class Class) bool { return 2*int64(t.Count(class)) >= t.max }
+// fillsHalf reports whether the entries of a class take at least half of the table.
+func (t *Table) fillsHalf(class Class) bool { return 2*int64(t.Count(class)) >= t.max }
 
 // Lasting returns the number of entries that are never evicted. It takes no lock, and may briefly be off by those that
 // other goroutines are adding or moving.

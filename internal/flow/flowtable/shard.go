@@ -133,7 +133,7 @@ func (t *Table) claim() bool {
 // evict removes the first entry that may be evicted, and keeps its room claimed.
 func (s *Shard) evict(now uint32) bool {
 	for _, c := range s.table.flooding {
-		if s.table.FillsHalf(c) && s.evictFrom(c, now) {
+		if s.table.fillsHalf(c) && s.evictFrom(c, now) {
 			return true
 		}
 	}

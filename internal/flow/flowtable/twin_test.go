@@ -58,8 +58,8 @@ func TestClassFillsHalfOfATable(t *testing.T) {
 	table := newTable(t, Config{MaxFlows: 10, Shards: 1})
 	for n := range 6 {
 		with(table, key(n), func(s *Shard, _ *Entry) {
-			require.Equal(t, n >= 5, s.table.FillsHalf(established))
-			require.False(t, s.table.FillsHalf(closed))
+			require.Equal(t, n >= 5, s.table.fillsHalf(established))
+			require.False(t, s.table.fillsHalf(closed))
 		})
 		insert(table, key(n), established, 0)
 	}
