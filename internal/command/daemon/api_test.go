@@ -99,6 +99,12 @@ func TestOutputNeedsTheSecret(t *testing.T) {
 	}, time.Minute, 10*time.Millisecond)
 	_, out, _ := r.call("events")
 	require.Contains(t, out, ": token=EXAMPLE")
+	require.EventuallyWithT(t, func(c *assert.CollectT) { // The server is excused while its router joins.
+		_, out, _ := r.call("doctor")
+		require.Regexp(c, `the check of web says: .*exit status 1.*token=EXAMPLE`, out)
+	}, time.Minute, 50*time.Millisecond)
+	_, out = r.request("GET", "/healthz")
+	require.NotContains(t, out, "exit status")
 	for _, path := range []string{"/api/events", "/api/cluster", "/api/hosts/a", "/api/history", "/healthz", "/metrics"} {
 		code, body := r.request("GET", path)
 		require.Equal(t, http.StatusOK, code, path)
@@ -106,6 +112,18 @@ func TestOutputNeedsTheSecret(t *testing.T) {
 	}
 	_, body := r.request("GET", "/api/events")
 	require.Contains(t, body, "exit status 1")
+}
+
+func TestReloadTriesAChangedCheckAtOnce(t *testing.T) {
+	withCheck := func(script string) string {
+		return edited(t, "port: 80", "port: 80\n    check: {program: [/bin/sh, -c, "+script+"], interval: 1h}")
+	}
+	r := start(t, withCheck("exit 1"))
+	isHealthy := func() bool { return r.node.Status().Services["web"].Healthy }
+	require.Eventually(t, func() bool { return !isHealthy() }, time.Minute, 10*time.Millisecond)
+	r.write(withCheck("exit 0"))
+	require.NoError(t, r.reload())
+	require.Eventually(t, isHealthy, time.Minute, 10*time.Millisecond)
 }
 
 // A foreign site cannot read the page by pointing its own name at this host.
