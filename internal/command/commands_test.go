@@ -51,6 +51,7 @@ func TestExitStatus(t *testing.T) {
 		{"run word", cli.ExitUsage, "see carom run --help"},
 		{"run --log xml", cli.ExitUsage, "give one of text, json"},
 		{"run --level loud", cli.ExitUsage, "give one of debug, info, warn, error"},
+		{"drain --wait --socket " + dir + "/none", cli.ExitFailed, "no router listens"},
 		{"page --socket " + dir + "/none", cli.ExitUnreachable, "no router listens on the socket " + dir + "/none"},
 		{"guard --config " + write("port", "services: {port: http}"), cli.ExitUsage, "give a port from 1 to 65535"},
 		{"guard --timeout 0", cli.ExitUsage, "--timeout: give a positive time"},

@@ -42,3 +42,30 @@ func TestDrainDoesNotEndWhileClientsStay(t *testing.T) {
 	s.Services["web"] = status.ServiceState{DryRun: new(status.DryRun)}
 	require.Contains(t, viewStop(s).Remaining, "its policy is stay")
 }
+
+func TestPeersTakeClients(t *testing.T) {
+	drain := status.Drain{NoNewFlows: true}
+	for name, tt := range map[string]struct {
+		ofHost, ofService status.Drain
+		service           status.ServiceState
+		blocked           string
+		want              bool
+	}{
+		"the host drains":        {ofHost: drain, want: true},
+		"the service drains":     {ofService: drain, want: true},
+		"no drain":               {},
+		"the host keeps clients": {ofHost: status.Drain{NoNewFlows: true, NoRedirects: true}, ofService: drain},
+		"a bound client":         {ofHost: drain, service: status.ServiceState{BoundClients: 1}},
+		"no peer":                {ofHost: drain, service: status.ServiceState{NoUsablePeer: true}},
+		"a dry run":              {ofHost: drain, service: status.ServiceState{DryRun: new(status.DryRun)}},
+		"no packets arrive":      {ofHost: drain, blocked: "an ingress qdisc"},
+	} {
+		s := status.Status{
+			Drain:         tt.ofHost,
+			ServiceDrains: map[string]status.Drain{"web": tt.ofService},
+			Services:      map[string]status.ServiceState{"web": tt.service},
+		}
+		s.DatapathStats.Blocked = tt.blocked
+		require.Equal(t, tt.want, viewService(&s, "web").PeersTakeClients, name)
+	}
+}

@@ -68,4 +68,8 @@ func deployOneService(s *site) {
 	await(s.t, "the waiting drain fails", func() (string, bool) {
 		return waiting.Output(), strings.Contains(waiting.Output(), "somebody has ended the drain")
 	})
+
+	require.Contains(s.t, run(3, "drain", "--timeout", "2s"), "only old connections remain")
+	requireOnlyWebDrains()
+	run(0, "undrain")
 }
