@@ -160,6 +160,7 @@ func (s *diffHost) scripts(family int) (all []script) {
 		add("whole flows", i%2 == 0, func(d *dialogue) { d.begin(); d.proceed() })
 		add("limits", false, (*dialogue).reachLimits)
 		add("strays", false, (*dialogue).addStrays)
+		add("the host sends first", false, (*dialogue).sendFirst)
 		if r.chosen != 0 {
 			add("repeated SYN", false, func(d *dialogue) {
 				d.addRequests(dprtest.TCP(d.client, d.web, syn))
@@ -346,4 +347,30 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 	}
 	return append(list, dprtest.TCP(s.own, s.client, dprtest.Options{MSS: 9000}), segmentFragments(s.own, s.client, data)[1],
 		cut(dprtest.PortUnreachable(s.own.Addr(), dprtest.UDP(s.client, s.own, data), 0), 1))
+}
+
+// sendFirst lets the host send from its services' ports, before the client has sent anything. What the client then sends
+// are answers only if they go to the address from which the host has sent.
+func (d *dialogue) sendFirst() {
+	own := addrs(d.host)[0]
+	if d.client.Addr().Is6() {
+		own = addrs(d.host)[1]
+	}
+	from := netip.AddrPortFrom(own, d.game.Port())
+	short := dprtest.Options{Payload: []byte("time?")}
+	long := dprtest.Options{ID: 7, Payload: make([]byte, 2000)}
+
+	d.packets = append(d.packets, dprtest.UDP(from, d.client, short))
+	for range 3 {
+		d.addRequests(dprtest.UDP(d.client, d.game, short))
+	}
+	d.addRequests(dprtest.Fragment(dprtest.UDP(d.client, d.game, long), 1280)...)
+
+	other := withPort(d.client, d.client.Port()+1)
+	long.ID++
+	d.packets = append(d.packets, dprtest.Fragment(dprtest.UDP(from, other, long), 1280)...)
+	d.addRequests(dprtest.UDP(other, d.game, short))
+
+	d.packets = append(d.packets, dprtest.TCP(netip.AddrPortFrom(own, d.web.Port()), d.client, syn))
+	d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.SYN | dprtest.ACK, Ack: 1}))
 }

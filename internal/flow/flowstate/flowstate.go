@@ -18,6 +18,7 @@ const (
 	Fragment                  // not a flow, but the fragments of one datagram
 	LocalPending              // a TCP flow that the kernel takes over once it has a socket
 	Unconfirmed               // an ACK, but the serving host has not confirmed the connection
+	UDPOutgoing               // a UDP flow that this host has begun, so it has no client
 
 	Count // the number of states
 )
@@ -27,5 +28,5 @@ func (s State) String() string {
 	if s >= Count {
 		return fmt.Sprintf("state %d", uint8(s))
 	}
-	return [Count]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed"}[s]
+	return [Count]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed", "udp-outgoing"}[s]
 }

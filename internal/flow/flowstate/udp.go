@@ -13,6 +13,10 @@ const SessionDatagrams = 3
 // their ports again.
 const QueryPause = 2 * time.Second
 
+// AnswerTime is how long after its last datagram a host expects answers in a flow that it has begun. A resolver waits as
+// long.
+const AnswerTime = 5 * time.Second
+
 // OfUDP returns the state of a UDP flow, given how many of its datagrams have passed the entry host.
 func OfUDP(datagrams int) State {
 	if datagrams > 1 {
