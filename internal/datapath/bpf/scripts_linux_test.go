@@ -173,6 +173,10 @@ func (s *diffHost) scripts(family int) (all []script) {
 	member.begin()
 	member.proceed()
 	all = append(all, script{name: "a peer as the client", packets: member.packets})
+	ownGame := netip.AddrPortFrom(addrs(s.host)[family], member.game.Port())
+	toPeer := dprtest.UDP(ownGame, member.game, dprtest.Options{})
+	fromPeer := dprtest.UDP(member.game, ownGame, dprtest.Options{})
+	all = append(all, script{name: "the host asks a peer's server", chosen: tunnelPeer, packets: [][]byte{toPeer, fromPeer, toPeer, fromPeer}})
 	return slices.Concat(all, s.collisions(family), s.probes(family), s.edgeCases(family))
 }
 

@@ -4,18 +4,20 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"strings"
+	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
-// h1 asks a server outside, from ports that belong to a service.
+// h1 asks a server outside and one at h2, from ports that belong to a service.
 var ownDatagrams = situation{
 	name: "own-datagrams", hosts: 2, noNAT: true,
 	arrange: func(s *site) {
 		s.addClients()
-		s.configureAll("services", withGame)
+		s.configureAll("services", strings.Replace(withGame, "[80, 82]", "80-83", 1))
 	},
 	play: func(s *site) {
 		h1 := s.host(1)
@@ -26,10 +28,13 @@ var ownDatagrams = situation{
 		}
 
 		var questions, fragmented []question
-		for _, to := range []netip.Addr{s.client.Addr4(), s.client.Addr6()} {
+		for _, a := range []netip.Addr{s.client.Addr4(), s.client.Addr6()} {
+			to := netip.AddrPortFrom(a, 53)
 			questions = append(questions, h1.askEcho(81, to, 100))
 			fragmented = append(fragmented, h1.askEcho(82, to, 3000))
 		}
+		s.host(2).echoDatagrams(82)
+		questions = append(questions, h1.askEcho(83, netip.AddrPortFrom(s.host(2).Addr4(), 82), 100))
 		s.keepHosts(fragmented, func() { time.Sleep(time.Second) })
 		s.keepHosts(questions, func() {
 			if s.control {
@@ -42,6 +47,24 @@ var ownDatagrams = situation{
 			require.NotContains(s.t, h1.mustCarom("flows"), ":53 ")
 		})
 	},
+}
+
+func TestGuardAdmitsAnswers(t *testing.T) {
+	t.Parallel()
+	s := newLAN(t, "a", "b")
+	a := s.host(1)
+	b := s.host(2)
+	a.config["services"] = "{protocol: udp, port: 123-124}"
+	a.echoDatagrams(124)
+	b.echoDatagrams(123)
+	a.mustCarom("guard")
+	for _, upstream := range []netip.Addr{b.Addr4(), b.Addr6()} {
+		_, err := a.askEcho(123, netip.AddrPortFrom(upstream, 123), 48)()
+		require.NoError(t, err)
+	}
+	_, err := b.askEcho(124, netip.AddrPortFrom(a.Addr4(), 124), 48)()
+	require.Error(t, err, "a client is held")
+	a.shell("nft list ruleset | nft --check --file /dev/stdin")
 }
 
 // echoDatagrams sends the datagrams back that come to a port of the machine's own addresses.
@@ -63,16 +86,16 @@ func (m machine) echoDatagrams(port uint16) {
 	}
 }
 
-// askEcho returns a question of so many bytes from a port of the host to port 53 of an address. Like a resolver, it asks
+// askEcho returns a question of so many bytes from a port of the host to a server that echoes. Like a resolver, it asks
 // up to three times.
-func (h *host) askEcho(from int, to netip.Addr, size int) question {
+func (h *host) askEcho(from int, to netip.AddrPort, size int) question {
 	network := "udp4"
-	if to.Is6() {
+	if to.Addr().Is6() {
 		network = "udp6"
 	}
 	var c *net.UDPConn
 	require.NoError(h.t, h.Do(func() (err error) {
-		c, err = net.DialUDP(network, &net.UDPAddr{Port: from}, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, 53)))
+		c, err = net.DialUDP(network, &net.UDPAddr{Port: from}, net.UDPAddrFromAddrPort(to))
 		return err
 	}))
 	h.t.Cleanup(func() { c.Close() })
