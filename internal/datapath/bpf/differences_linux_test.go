@@ -123,13 +123,16 @@ var differences = []difference{
 	},
 	{
 		"handshakes after a reset",
-		"The programs record neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up.",
+		"The programs record neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up. " +
+			"An engine that cannot ask the sockets also ends a connection at its server's first reset, and takes a second one for a refusal.",
 		func(x *trial) bool {
 			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {
 				var h header.Packet
 				return h.Parse(x.inner(b)) == header.OK && h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
 			})
-			return isReset && x.script.chosen != 0 && x.hdr.TCPFlags&(header.SYN|header.RST) != 0
+			isSecondReset := x.hdr.TCPFlags == header.RST|header.ACK && x.hdr.Seq == 0
+			mayDiffer := x.script.chosen != 0 || isSecondReset
+			return isReset && mayDiffer && x.hdr.TCPFlags&(header.SYN|header.RST) != 0
 		},
 	},
 	{
