@@ -82,14 +82,14 @@ func (w *world) abortFlows(server, owner *host) {
 func (w *world) checkPeerStates(h *host, before *cluster.Output) {
 	for i := range h.router.out.Peers {
 		p := &h.router.out.Peers[i]
-		if p.State < cluster.Dead && p.Takeover.Phase != cluster.Inherited {
+		if p.State < cluster.Dead && p.Takeover.Phase != cluster.Rechecking {
 			continue
 		}
 		peer := w.hosts[numberOf(p.ID)]
 		was := before.Peer(p.ID)
 		isUnchanged := was != nil && was.State == p.State
 		switch {
-		case p.Takeover.Phase == cluster.Inherited && was == nil:
+		case p.Takeover.Phase == cluster.Rechecking && was == nil:
 			w.counts[takeoversInherited]++
 		case p.State < cluster.Dead, isUnchanged:
 			continue
