@@ -1,6 +1,7 @@
 package inspect
 
 import (
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -57,6 +58,7 @@ func TestPeersTakeClients(t *testing.T) {
 		"the host keeps clients": {ofHost: status.Drain{NoNewFlows: true, NoRedirects: true}, ofService: drain},
 		"a bound client":         {ofHost: drain, service: status.ServiceState{BoundClients: 1}},
 		"no peer":                {ofHost: drain, service: status.ServiceState{NoUsablePeer: true}},
+		"no peer for IPv6":       {ofHost: drain, service: status.ServiceState{OnlyServedHere: []netip.Addr{netip.IPv6Loopback()}}},
 		"a dry run":              {ofHost: drain, service: status.ServiceState{DryRun: new(status.DryRun)}},
 		"no packets arrive":      {ofHost: drain, blocked: "an ingress qdisc"},
 	} {
