@@ -414,6 +414,8 @@ func TestProbeReplies(t *testing.T) {
 			reply(client, port, datapath.FirstProbePort), // not from an address of a service
 			reply(a, port+1, datapath.FirstProbePort),
 			reply(a, port, datapath.FirstProbePort+datapath.ProbePortCount))
+		wide := dpr.Service{Name: "wide", Proto: dpr.TCP, Port: datapath.FirstProbePort, Addrs: []netip.Addr{a}}
+		require.NoError(t, e.dp.change(func(s *datapath.State) { s.Services = append(services(w.a), wide) }))
 		want := reply(a, port, datapath.FirstProbePort)
 		send(t, w.client, want)
 		got := e.await(t, 1)
