@@ -29,11 +29,14 @@ type event struct {
 	removesAddress    bool // an address is removed, and nobody has to reset its connections
 	separateNodeAddrs bool // the hosts' node addresses are not those that clients dial
 	forbidsTakeover   bool // each host is heard by some of its peers throughout, so none may be taken over
+	deploys           bool // the first server closes its parked connections, and their clients dial again
 	ipv6              bool // it uses IPv6 even without -6
 }
 
 var events = []event{
 	{name: "none", description: "nothing happens", do: func(c *faultCluster) error { return c.Sleep(3 * time.Second) }},
+	{name: "reload", description: fmt.Sprintf("the first router reloaded %d times", reloads), seconds: 15, do: (*faultCluster).reloadOften},
+	{name: "deploy", description: "the first host drained, its server restarted, the drain ended", seconds: 10, deploys: true, do: (*faultCluster).deploy},
 	{name: "kill", description: "every router in turn killed, started 2 s later", seconds: 20, short: true, do: inTurn(func(c *faultCluster, i int) error {
 		return c.restartRouter(i, syscall.SIGKILL, c.sleepFunc(2))
 	})},

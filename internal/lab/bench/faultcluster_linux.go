@@ -31,11 +31,13 @@ type faultCluster struct {
 	firstIsRemoved atomic.Bool   // the first frontend is gone, so new connections dial the others
 	clockOffset    time.Duration // for routers that start now
 	containerCount int
+	servers        []faultServer // by host
 
-	sessions     []*session
-	running      sync.WaitGroup
-	sessionCtx   context.Context // done when the sessions should end normally
-	stopSessions context.CancelFunc
+	sessions []*session
+	running  sync.WaitGroup
+
+	parkers      []*launch.Child // the processes that hold parked connections
+	parkedLosses []lossRule      // which parked connections cannot go on
 
 	udpClients  []*udpClient
 	udpSchedule udpSchedule
@@ -62,7 +64,7 @@ func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster
 	if c.cluster, err = newCluster(ctx, launch.Config{Hosts: len(c.ports), Port: func(i int) lab.Port { return c.ports[i] }}); err != nil {
 		return nil, err
 	}
-	c.sessionCtx, c.stopSessions = context.WithCancel(context.Background())
+	c.servers = make([]faultServer, len(c.Hosts))
 	if err := c.start(); err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -113,7 +115,14 @@ func (c *faultCluster) startHost(i int) error {
 // nginxUpstreamPort is where nginx reaches the web servers.
 const nginxUpstreamPort = 8080
 
-// startServer starts the i-th host's server, behind nginx if that is installed.
+// A faultServer is the server of a host.
+type faultServer struct {
+	host    *lab.Host // that host, or a container on it
+	process *launch.Child
+	nginx   *launch.Child // nil unless nginx is installed
+}
+
+// startServer starts the i-th host's server, in a new container if the options say so.
 func (c *faultCluster) startServer(i int) (err error) {
 	h := c.Hosts[i]
 	if c.o.containers {
@@ -125,14 +134,21 @@ func (c *faultCluster) startServer(i int) (err error) {
 			return err
 		}
 	}
+	c.servers[i].host = h
+	return c.startServerProcesses(i)
+}
+
+// startServerProcesses starts the i-th server where it belongs, behind nginx if that is installed.
+func (c *faultCluster) startServerProcesses(i int) (err error) {
+	s := &c.servers[i]
 	if checkInstalled("nginx") != nil {
-		_, err := c.Start(h, &serverRole{Name: serverName(i), Web: httpPort, UDPSessions: true})
+		s.process, err = c.Start(s.host, &serverRole{Name: serverName(i), Web: httpPort, UDPSessions: true})
 		return err
 	}
-	if _, err := c.Start(h, &serverRole{Name: serverName(i), Web: nginxUpstreamPort, UDPSessions: true}); err != nil {
+	if s.process, err = c.Start(s.host, &serverRole{Name: serverName(i), Web: nginxUpstreamPort, UDPSessions: true}); err != nil {
 		return err
 	}
-	_, err = c.StartNginx(h, launch.NginxHTTP(fmt.Sprintf(`
+	s.nginx, err = c.StartNginx(s.host, launch.NginxHTTP(fmt.Sprintf(`
 		keepalive_timeout 1h;
 		keepalive_requests 1000000;
 		location / {
@@ -229,12 +245,17 @@ type lossRule func(server byte, frontend netip.Addr) bool
 // expectLoss notes that some sessions cannot go on.
 func (c *faultCluster) expectLoss(isLost lossRule) {
 	c.expectTCPLoss(isLost)
+	c.expectUDPLoss(isLost)
+}
+
+func (c *faultCluster) expectUDPLoss(isLost lossRule) {
 	for _, u := range c.udpClients {
 		u.expectLoss(isLost)
 	}
 }
 
 func (c *faultCluster) expectTCPLoss(isLost lossRule) {
+	c.parkedLosses = append(c.parkedLosses, isLost)
 	for _, s := range c.sessions {
 		if isLost(s.server, s.frontend()) {
 			s.lostAt = time.Now()

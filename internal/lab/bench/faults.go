@@ -18,6 +18,8 @@ type faultResult struct {
 	LastFailed float64 `json:"lastFailed"` // when the last of them started, after the start of the event
 	Slowest    float64 `json:"slowest"`    // the longest time until a response for the others
 
+	Parked int `json:"parked"` // parked connections that were checked; Broken, Hung, Expected and Reset include them
+
 	UDPSessions   int `json:"udpSessions"`   // long UDP sessions at the start of the event
 	UDPRedirected int `json:"udpRedirected"` // those whose server was not on the host that they dialled
 	UDPLost       int `json:"udpLost"`       // sessions that were refused although their host lived, or that got no more replies although their address was there

@@ -59,6 +59,9 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	r := newReport("faults")
 	r.Notes = append(r.Notes, fmt.Sprintf("%d long connections and %d new ones a second in each event, and for %v s after it.", connections, newPerSecond, after.Seconds()))
 	r.Notes = append(r.Notes, fmt.Sprintf("Four of five UDP sessions pause for at least %v s, from just before the event.", o.pause.Seconds()))
+	if o.parked > 0 {
+		r.Notes = append(r.Notes, fmt.Sprintf("%d parked connections, which are silent during the event, and exchange data after it.", o.parked))
+	}
 	parallel := max(o.parallel, 1)
 	if o.short && o.parallel == 0 {
 		parallel = len(chosen)
@@ -105,6 +108,9 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
+	if err := c.openParked(e); err != nil {
+		return nil, err
+	}
 	if err := c.openSessions(connections); err != nil {
 		return nil, err
 	}
@@ -135,7 +141,12 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	c.finishSessions(finishLimit)
-	errs := f.countSessions(c.sessions, e.removesAddress)
+	parked, err := c.checkParked()
+	if err != nil {
+		return nil, err
+	}
+	f.Parked = len(parked)
+	errs := f.countSessions(slices.Concat(c.sessions, parked), e.removesAddress)
 	logProgress("%s: errors of connections %v", e.name, errs)
 	// The servers of broken connections may still count them. The UDP sessions go on meanwhile, so that their
 	// pauses cost little extra time.
@@ -173,9 +184,71 @@ func (c *faultCluster) openSessions(n int) error {
 			return errors.Join(err, conn.Close())
 		}
 		c.sessions = append(c.sessions, s)
-		c.running.Go(func() { s.run(c.sessionCtx) })
+		ctx, stop := context.WithCancel(context.Background())
+		s.stop = stop
+		c.running.Go(func() { s.run(ctx) })
 	}
 	return nil
+}
+
+// openParked opens the parked connections, which dial the same addresses as the sessions.
+func (c *faultCluster) openParked(e *event) (err error) {
+	role := parkingRole{Command: cmdQuietEcho}
+	if e.deploys {
+		role.Deployed = serverName(0)
+	}
+	for i := range c.o.parked {
+		role.To = append(role.To, c.frontendFor(i))
+	}
+	c.parkers, err = c.park(role)
+	return err
+}
+
+// checkParked lets each parked connection exchange data, and returns them as sessions that have ended.
+func (c *faultCluster) checkParked() (ended []*session, err error) {
+	results, err := c.collectParked()
+	if err != nil {
+		return nil, err
+	}
+	redirected := 0
+	for _, r := range results {
+		s := &session{cmd: cmdQuietEcho, server: r.Server, err: r.err()}
+		for _, isLost := range c.parkedLosses {
+			if isLost(r.Server, r.Frontend) {
+				s.lostAt = time.Now()
+			}
+		}
+		ended = append(ended, s)
+		if r.Server != serverName(slices.Index(c.frontends, r.Frontend)) {
+			redirected++
+		}
+	}
+	if redirected < c.o.parked/3 {
+		return nil, fmt.Errorf("only %d of %d parked connections were redirected, so they prove too little", redirected, c.o.parked)
+	}
+	return ended, nil
+}
+
+// collectParked tells the processes to check their parked connections, and waits for the results.
+func (c *faultCluster) collectParked() (all []parkedResult, err error) {
+	for _, parker := range c.parkers {
+		if err := parker.Signal(syscall.SIGUSR1); err != nil {
+			return nil, err
+		}
+	}
+	for _, parker := range c.parkers {
+		var results []parkedResult
+		if err := c.Await(progressLimit+finishLimit, func() error {
+			if !parker.LastReport(&results) {
+				return errors.New("the check of the parked connections has not ended")
+			}
+			return nil
+		}); err != nil {
+			return nil, err
+		}
+		all = append(all, results...)
+	}
+	return all, nil
 }
 
 // awaitProgress waits until each session has transferred data after the event, or has ended. Sessions of dead
@@ -211,7 +284,9 @@ func (s *session) hasRecovered(over time.Time) bool {
 func (c *faultCluster) finishSessions(limit time.Duration) {
 	c.setDeadlines(time.Now().Add(limit))
 	defer context.AfterFunc(c.Context(), func() { c.setDeadlines(time.Now()) })()
-	c.stopSessions()
+	for _, s := range c.sessions {
+		s.stop()
+	}
 	c.running.Wait()
 }
 

@@ -20,13 +20,14 @@ import (
 func TestFaultsWithoutEvent(t *testing.T) {
 	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
-	r, err := runFaults(t.Context(), &options{events: "none", connections: 24, short: true, pause: 2 * time.Second})
+	r, err := runFaults(t.Context(), &options{events: "none", connections: 24, parked: 40, short: true, pause: 2 * time.Second})
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
 	require.Len(t, r.Faults, 1)
 	require.Zero(t, r.countMissedTargets())
 	require.Positive(t, r.Faults[0].Gap)
 	require.Positive(t, r.Faults[0].Slowest, "new connections were served")
+	require.Equal(t, 40, r.Faults[0].Parked)
 	require.Equal(t, 24, r.Faults[0].UDPSessions)
 	require.Less(t, r.Faults[0].UDPRedirected, 24, "some stay on the host that they dial")
 	left, err := os.ReadDir(os.TempDir())
@@ -102,6 +103,27 @@ func TestFaultCounts(t *testing.T) {
 	f = faultResult{}
 	f.countSessions(sessions, true)
 	require.Equal(t, faultResult{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
+}
+
+// A silent connection may look sound although it is not. Here the server's sockets vanish without a word.
+func TestParkedConnectionsAreChecked(t *testing.T) {
+	lab.Require(t)
+	e := &event{hosts: 2}
+	c, err := newFaultCluster(t.Context(), &options{parked: 40}, e)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, c.close()) }()
+	require.NoError(t, c.openParked(e))
+	require.NoError(t, c.powerOff(1))
+	require.NoError(t, c.powerOn(1))
+	require.NoError(t, c.startHost(1))
+	c.parkedLosses = nil // so nothing excuses them
+	parked, err := c.checkParked()
+	require.NoError(t, err)
+	var f faultResult
+	f.countSessions(parked, false)
+	lost := slices.DeleteFunc(parked, func(s *session) bool { return s.server != serverName(1) })
+	require.NotEmpty(t, lost)
+	require.Equal(t, faultResult{Broken: len(lost)}, f)
 }
 
 type sentReport struct {

@@ -51,6 +51,7 @@ type options struct {
 	only, baseline        string
 	forwarders            []string
 	connections, parallel int
+	parked                int
 	events                string
 	pause                 time.Duration
 	ipv6, short           bool
@@ -96,6 +97,7 @@ func parseOptions() *options {
 	})
 	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -restart compare its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), or that stay open during -lab (none)")
+	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")

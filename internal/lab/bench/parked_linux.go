@@ -9,62 +9,181 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"os/signal"
+	"slices"
 	"sync"
+	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
-// Parked connections stay open and silent while the lab measures others, so that the forwarders' tables are full.
+// Parked connections stay open and silent while others are measured, so that the forwarders' tables are full.
 
-// parkedPerProcess is how many parked connections one process holds. It is within the usual limits on open files.
-const parkedPerProcess = 2000
+const (
+	// parkedPerProcess is how many parked connections one process holds. It is within the usual limits on open files.
+	parkedPerProcess = 2000
+	// parkedPerAddr stays below half of the ports, beyond which Linux is slow to find a free one.
+	parkedPerAddr = 14 * parkedPerProcess
+	// parkedCheckInterval spreads the checks of a process, so that they are no flood.
+	parkedCheckInterval = 2 * time.Millisecond
+)
 
-// parkConnections opens at least n connections, which last as long as the testbed.
-func (w *testbed) parkConnections(n int) error {
-	const firstPort, portsPerAddr = 2000, 25 * parkedPerProcess
-	for made := 0; made < n; made += parkedPerProcess {
-		from := port(0, 210+made/portsPerAddr).Addrs[0] // The measurements need the ports of the client's first address.
-		if _, err := w.client.Run(exec.Command("ip", "address", "replace", from.String(), "dev", "eth0")); err != nil {
-			return err
+// park opens the connections of a role. It divides them among processes, which it returns.
+func (c *cluster) park(all parkingRole) (children []*launch.Child, err error) {
+	for to := range slices.Chunk(all.To, parkedPerProcess) {
+		part := all
+		part.To = to
+		// The measurements need the ports of the client's first address.
+		number := 210 + len(children)*parkedPerProcess/parkedPerAddr
+		if part.From, err = c.addClientAddr(number, to[0].Is6()); err != nil {
+			return nil, err
 		}
-		first := netip.AddrPortFrom(from.Addr(), uint16(firstPort+made%portsPerAddr))
-		if _, err := w.Start(w.client, &parkingRole{First: first, To: w.target, Server: w.servingName()}); err != nil {
-			return err
+		child, err := c.Start(c.client, &part)
+		if err != nil {
+			return nil, err
 		}
+		children = append(children, child)
 	}
-	return nil
+	return children, nil
 }
 
-// A parkingRole is a client with parkedPerProcess connections, from consecutive ports.
+// addClientAddr gives the client the address with a number. Only sockets that are bound to that address use it.
+func (c *cluster) addClientAddr(number int, ipv6 bool) (netip.Addr, error) {
+	prefix := port(0, number).Addrs[0]
+	args := []string{"address", "replace", "dev", "eth0"}
+	if ipv6 {
+		prefix = port(0, number).Addrs[1]
+		args = append(args, "nodad", "preferred_lft", "0")
+	}
+	_, err := c.client.Run(exec.Command("ip", append(args, prefix.String())...))
+	return prefix.Addr(), err
+}
+
+// A parkingRole is a client with parked connections. On SIGUSR1 it exchanges data on each of them, closes them, and
+// reports a list of parkedResult.
 type parkingRole struct {
-	First  netip.AddrPort
-	To     netip.Addr
-	Server byte // the name of the server that has to accept them
+	From     netip.Addr
+	To       []netip.Addr // for each connection
+	Command  byte         // cmdPark, or cmdQuietEcho if the connections will be checked
+	Server   byte         // the name of the server that has to accept them, or 0 for any
+	Deployed byte         // the name of a server that will close its connections, whose clients then dial again at once
 }
 
 func (r *parkingRole) Run(ctx context.Context) error {
-	for i := range uint16(parkedPerProcess) {
-		from := netip.AddrPortFrom(r.First.Addr(), r.First.Port()+i)
-		d := net.Dialer{LocalAddr: net.TCPAddrFromAddrPort(from), KeepAlive: -1}
-		c, err := d.DialContext(ctx, "tcp", netip.AddrPortFrom(r.To, bulkPort).String())
+	checking, stop := signal.NotifyContext(context.Background(), syscall.SIGUSR1)
+	defer stop()
+	results := make([]parkedResult, len(r.To))
+	var running sync.WaitGroup
+	for i, to := range r.To {
+		s, err := r.dial(to)
 		if err != nil {
-			return err
+			return fmt.Errorf("parking a connection: %w", err)
 		}
-		defer c.Close()
-		c.SetDeadline(time.Now().Add(launch.StartTimeout))
-		b := []byte{cmdPark}
-		c.Write(b)
-		if _, err := io.ReadFull(c, b); err != nil || b[0] != r.Server {
-			return fmt.Errorf("parking a connection: error %v, response %q", err, b)
-		}
+		running.Go(func() {
+			server, err := r.holdAndCheck(checking, s, time.Duration(i)*parkedCheckInterval)
+			results[i] = newParkedResult(server, to, err)
+		})
 	}
 	launch.Ready()
+	go func() {
+		running.Wait()
+		launch.Report(results)
+	}()
 	<-ctx.Done()
 	return nil
 }
 
-// A parkingLot keeps a server's parked connections. It hands them to child processes, which end with the server.
+func (r *parkingRole) dial(to netip.Addr) (*session, error) {
+	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: r.From.AsSlice()}, Control: choosePortLate, KeepAlive: -1, Timeout: launch.StartTimeout}
+	conn, err := d.Dial("tcp", netip.AddrPortFrom(to, bulkPort).String())
+	if err != nil {
+		return nil, err
+	}
+	s, err := newSession(conn.(*net.TCPConn), r.Command)
+	if err == nil && r.Server != 0 && s.server != r.Server {
+		err = fmt.Errorf("the server %q has responded instead of %q", s.server, r.Server)
+	}
+	if err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// choosePortLate lets connect choose a socket's port. A port that bind has chosen is lost to the client's other addresses, too.
+func choosePortLate(_, _ string, raw syscall.RawConn) error {
+	var optionErr error
+	err := raw.Control(func(fd uintptr) {
+		optionErr = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1)
+	})
+	return errors.Join(err, optionErr)
+}
+
+// holdAndCheck keeps a session silent until checking is done. After a further delay, it exchanges data and closes the
+// session. It returns the name of the last server.
+func (r *parkingRole) holdAndCheck(checking context.Context, s *session, delay time.Duration) (byte, error) {
+	err := s.staySilent(checking)
+	if err == io.EOF && s.server == r.Deployed {
+		s.conn.Close()
+		if s, err = r.dial(s.frontend()); err != nil {
+			return r.Deployed, err
+		}
+		err = s.staySilent(checking)
+	}
+	defer s.conn.Close()
+	if err != nil {
+		return s.server, err
+	}
+	time.Sleep(delay)
+	s.conn.SetDeadline(time.Now().Add(progressLimit))
+	return s.server, s.echo()
+}
+
+// staySilent waits until ctx is done. It returns an error as soon as the connection ends or gets data.
+func (s *session) staySilent(ctx context.Context) error {
+	defer context.AfterFunc(ctx, func() { s.conn.SetReadDeadline(time.Now()) })()
+	_, err := s.conn.Read(make([]byte, 1))
+	switch {
+	case err == nil:
+		return errWrongBytes
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return nil
+	}
+	return err
+}
+
+// A parkedResult says how a parked connection has ended, in a form that a child process can print.
+type parkedResult struct {
+	Server   byte
+	Frontend netip.Addr
+	Error    string `json:",omitempty"`
+}
+
+func newParkedResult(server byte, frontend netip.Addr, err error) parkedResult {
+	r := parkedResult{Server: server, Frontend: frontend}
+	if err != nil {
+		r.Error = rootCause(err).Error()
+	}
+	return r
+}
+
+// err restores the error, as far as countSessions tells errors apart.
+func (r parkedResult) err() error {
+	if r.Error == "" {
+		return nil
+	}
+	for _, known := range []error{errWrongBytes, os.ErrDeadlineExceeded, syscall.ECONNRESET, syscall.EPIPE} {
+		if r.Error == known.Error() {
+			return known
+		}
+	}
+	return errors.New(r.Error)
+}
+
+// A parkingLot keeps the connections of cmdPark. It hands them to child processes, which end with the server.
 type parkingLot struct {
 	mu     sync.Mutex
 	files  []*os.File

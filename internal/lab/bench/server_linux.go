@@ -47,6 +47,7 @@ const (
 	cmdCount    = 'n' // responds with the number of datagrams received
 
 	// These also respond with the server's name first.
+	cmdQuietEcho      = 'q' // echoes each byte, and sends no keepalives
 	cmdSteadyUpload   = 'U' // reads the output of sendSteadily, echoes the command if it is correct
 	cmdSteadyDownload = 'D' // writes with sendSteadily until the client closes
 )
@@ -167,6 +168,10 @@ func (s *server) serveBulk(c net.Conn) {
 	case cmdEcho:
 		c.Write([]byte{s.Name})
 		io.Copy(onlyWriter{c}, onlyReader{c})
+	case cmdQuietEcho:
+		c.(*net.TCPConn).SetKeepAlive(false)
+		c.Write([]byte{s.Name})
+		io.CopyBuffer(onlyWriter{c}, onlyReader{c}, make([]byte, echoBytes))
 	case cmdIdle:
 		c.Write(cmd[:])
 		io.Copy(io.Discard, c)

@@ -29,12 +29,13 @@ const (
 type session struct {
 	progress
 	conn   *net.TCPConn
-	cmd    byte          // its command for the server
-	server byte          // the name of its server
-	lostAt time.Time     // when its server or its address went away, if at all
-	stuck  bool          // it had not continued when it was told to end
-	ended  chan struct{} // closed when it has ended
-	err    error         // valid after its end
+	cmd    byte               // its command for the server
+	server byte               // the name of its server
+	lostAt time.Time          // when its server or its address went away, if at all
+	stuck  bool               // it had not continued when it was told to end
+	stop   context.CancelFunc // makes it end normally
+	ended  chan struct{}      // closed when it has ended
+	err    error              // valid after its end
 }
 
 // frontend returns the address that the session has dialled.
