@@ -161,6 +161,11 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		err = errors.Join(err, c.checkNoTakeover())
 	}
 	f.Met = f.meetsTarget(e.permanent)
+	if !f.Met {
+		for i, router := range c.Routers {
+			logProgress("%s: the log of the last router on h%d:\n%s", e.name, i+1, router.Output())
+		}
+	}
 	for _, pattern := range slices.Sorted(maps.Keys(losses)) {
 		logProgress("%s: lost %d UDP sessions (%s): %s", e.name, len(losses[pattern]), pattern, strings.Join(losses[pattern], "; "))
 	}
