@@ -27,8 +27,11 @@ const (
 	parkedPerProcess = 2000
 	// parkedPerAddr stays below half of the ports, beyond which Linux is slow to find a free one.
 	parkedPerAddr = 14 * parkedPerProcess
-	// parkedCheckInterval spreads the checks of a process, so that they are no flood.
-	parkedCheckInterval = 2 * time.Millisecond
+	// checksAtOnce is how many connections a process checks at a time, so that the checks go at the routers' pace. A
+	// flood would overflow a TUN's queue, and so would each wave of retransmissions.
+	checksAtOnce = 50
+	// maxTurn is how long a connection that hangs keeps the next from being checked.
+	maxTurn = time.Second
 )
 
 // park opens the connections of a role. It divides them among processes, which it returns.
@@ -76,6 +79,7 @@ func (r *parkingRole) Run(ctx context.Context) error {
 	checking, stop := signal.NotifyContext(context.Background(), syscall.SIGUSR1)
 	defer stop()
 	results := make([]parkedResult, len(r.To))
+	turns := make(chan struct{}, checksAtOnce)
 	var running sync.WaitGroup
 	for i, to := range r.To {
 		s, err := r.dial(to)
@@ -83,7 +87,7 @@ func (r *parkingRole) Run(ctx context.Context) error {
 			return fmt.Errorf("parking a connection: %w", err)
 		}
 		running.Go(func() {
-			server, err := r.holdAndCheck(checking, s, time.Duration(i)*parkedCheckInterval)
+			server, err := r.holdAndCheck(checking, s, turns)
 			results[i] = newParkedResult(server, to, err)
 		})
 	}
@@ -122,9 +126,9 @@ func choosePortLate(_, _ string, raw syscall.RawConn) error {
 	return errors.Join(err, optionErr)
 }
 
-// holdAndCheck keeps a session silent until checking is done. After a further delay, it exchanges data and closes the
+// holdAndCheck keeps a session silent until checking is done. When its turn comes, it exchanges data and closes the
 // session. It returns the name of the last server.
-func (r *parkingRole) holdAndCheck(checking context.Context, s *session, delay time.Duration) (byte, error) {
+func (r *parkingRole) holdAndCheck(checking context.Context, s *session, turns chan struct{}) (byte, error) {
 	err := s.staySilent(checking)
 	if err == io.EOF && s.server == r.Deployed {
 		s.conn.Close()
@@ -137,7 +141,10 @@ func (r *parkingRole) holdAndCheck(checking context.Context, s *session, delay t
 	if err != nil {
 		return s.server, err
 	}
-	time.Sleep(delay)
+	turns <- struct{}{}
+	endTurn := sync.OnceFunc(func() { <-turns })
+	defer endTurn()
+	time.AfterFunc(maxTurn, endTurn)
 	s.conn.SetDeadline(time.Now().Add(progressLimit))
 	return s.server, s.echo()
 }
