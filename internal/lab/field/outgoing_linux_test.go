@@ -10,6 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // h1 asks a server outside and one at h2, from ports that belong to a service.
@@ -46,6 +48,36 @@ var ownDatagrams = situation{
 			h1.mustCarom("drain", "--wait", "--timeout", "20s")
 			require.NotContains(s.t, h1.mustCarom("flows"), ":53 ")
 		})
+	},
+}
+
+// h1's server streams to a client since before the routers, and the client rarely sends.
+var olderStream = situation{
+	name: "older-stream", hosts: 2, noNAT: true, manual: true,
+	arrange: func(s *site) { s.configureAll("services", withGame) },
+	play: func(s *site) {
+		h1 := s.host(1)
+		server, err := h1.ListenPacket("udp", ":82")
+		require.NoError(s.t, err)
+		defer server.Close()
+		c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(h1.Addr4(), 82).String())
+		require.NoError(s.t, err)
+		defer c.Close()
+		go func() {
+			for cadence.Sleep(s.t.Context(), 50*time.Millisecond) {
+				_, _ = server.WriteTo([]byte("frame"), c.LocalAddr()) // If none leaves, the session never counts.
+			}
+		}()
+
+		s.startRouters()
+		_, err = c.Write([]byte("report"))
+		require.NoError(s.t, err)
+		require.NoError(s.t, server.SetReadDeadline(time.Now().Add(clientTimeout)))
+		_, _, err = server.ReadFrom(make([]byte, 16))
+		require.NoError(s.t, err)
+		if !s.control {
+			await(s.t, "the session counts as a client's", func() (string, bool) { return "", h1.countConnections("game") == 1 })
+		}
 	},
 }
 
