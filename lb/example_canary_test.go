@@ -14,11 +14,11 @@ func ExamplePolicyFunc() {
 	office := netip.MustParsePrefix("203.0.113.0/24")
 	policy := lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
 		canary := slices.IndexFunc(s.Hosts, func(h lb.Host) bool {
-			return h.ID == "canary" && h.Eligible() && !h.IsLocal()
+			return h.ID == "canary" && h.Eligible()
 		})
 		return lb.PickerFunc(func(f lb.Flow, _ time.Duration) lb.Choice {
 			if canary >= 0 && office.Contains(f.ClientAddr.Addr()) {
-				return lb.Choice{Action: lb.Redirect, Host: canary}
+				return s.Choose(canary)
 			}
 			return lb.Choice{Action: lb.Serve}
 		})
