@@ -45,9 +45,14 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	case lb.Serve:
 		for i := range seen {
 			peer := &seen[i]
-			isLessLoaded := peer.Connections*here.Weight < here.Connections*peer.Weight
-			if peer.Eligible && peer.Price > 0 && isLessLoaded {
+			if !peer.Eligible || peer.Price == 0 {
+				continue
+			}
+			if peer.Connections*here.Weight < here.Connections*peer.Weight {
 				return peer.ID + " had fewer connections, but the detour was not worth " + comparePrice(here, peer)
+			}
+			if peer.Fresh && peer.work() < here.work() {
+				return peer.ID + " was less busy, but the detour was not worth " + comparePrice(here, peer)
 			}
 		}
 	}
