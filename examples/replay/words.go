@@ -22,6 +22,7 @@ var stateWords = []word{
 	{"closed", "the connection has ended"},
 	{"udp-new", "the client has sent one datagram"},
 	{"udp", "the client has sent several datagrams"},
+	{"udp-outgoing", "this host has sent the first datagram, so the answers stay here"},
 	{"fragment", "the fragments of one datagram"},
 	{"-", "the packet is a reply, or the engine tracks no flow for it"},
 }
