@@ -65,3 +65,15 @@ func listTakenOver(out *cluster.Output) (ids []string) {
 	}
 	return ids
 }
+
+// inheritEndpoints records where the kernel has kept the UDP sessions of an earlier router. The caller holds mu.
+func (r *router) inheritEndpoints(first *setup, endpoints []dpr.Service) {
+	r.inheritedEndpoints = endpoints
+	var known []string
+	for _, s := range first.Services {
+		if s.Proto == dpr.UDP && len(s.endpointsNotIn(endpoints)) == 0 {
+			known = append(known, s.Name)
+		}
+	}
+	r.publish(func(v *view) { v.knownSessions = known })
+}

@@ -108,18 +108,19 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 
 	holds, released := w.listHolds(s, v.cluster)
 	next := datapath.State{
-		Services:   services,
-		NeedRouter: v.needRouter,
-		Persistent: s.listPersistent(),
-		RenewsWait: v.renewsWait,
-		Peers:      w.enginePeers,
-		Shared:     w.shared,
-		Keys:       s.keyring.Signers(),
-		Timeouts:   s.Timeouts,
-		Holds:      holds,
-		Checkpoint: w.checkpoint,
-		TakenOver:  w.takenOver,
-		Final:      w.isFinal,
+		Services:      services,
+		NeedRouter:    v.needRouter,
+		Persistent:    s.listPersistent(),
+		RenewsWait:    v.renewsWait,
+		KnownSessions: v.knownSessions,
+		Peers:         w.enginePeers,
+		Shared:        w.shared,
+		Keys:          s.keyring.Signers(),
+		Timeouts:      s.Timeouts,
+		Holds:         holds,
+		Checkpoint:    w.checkpoint,
+		TakenOver:     w.takenOver,
+		Final:         w.isFinal,
 	}
 	isUpToDate := !w.failed && reflect.DeepEqual(next, w.applied)
 	if isUpToDate {

@@ -149,3 +149,47 @@ func TestRepliesToDeliveredSessionsWaitInAStall(t *testing.T) {
 		r.expect(t, stack, r.server, r.udp(server, at(a.client, 3001), 0))
 	})
 }
+
+func TestKernelTellsWhoBeginsAFlowWithoutTheEngine(t *testing.T) {
+	t.Parallel()
+	for name, heartbeats := range map[string][]string{
+		"the router is away":   {setAlive},
+		"the router is behind": {setAlive, setFresh, setFailOpen},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newTestbed(t, Config{})
+			r.setHeartbeats(t, heartbeats...)
+			sendTo := func(a addrs, port uint16) dpr.FlowKey {
+				flow := dpr.FlowKey{Client: at(a.client, port), Frontend: at(a.own, 53)}
+				r.repeat(t, r.server, flow.Frontend, flow.Client, flowstate.SessionDatagrams)
+				return flow
+			}
+			const olderSession, newClient, upstream = 1000, 2000, 3000
+			sendTo(v4, olderSession)
+			sendTo(v6, olderSession)
+
+			state := defaultState()
+			for i := range state.Services {
+				state.Services[i].Name = "all"
+			}
+			state.KnownSessions = []string{"all"}
+			require.NoError(t, r.Apply(state))
+			var clients []dpr.FlowKey
+			for _, a := range []addrs{v4, v6} {
+				r.repeat(t, r.client, at(a.client, newClient), at(a.own, 53), 1)
+				clients = append(clients, sendTo(a, newClient), sendTo(a, olderSession))
+				sendTo(a, upstream)
+			}
+			_, sessions, err := r.Answered()
+			require.NoError(t, err)
+			require.ElementsMatch(t, clients, slices.Collect(maps.Keys(sessions)))
+
+			r.setHeartbeats(t, setAlive, setFresh)
+			eachFamily(t, func(t *testing.T, a addrs) {
+				r.expect(t, stack, r.client, r.udp(at(a.client, upstream), at(a.own, 53), 0))
+				r.expect(t, engine, r.client, r.udp(at(a.client, olderSession), at(a.own, 53), 0))
+			})
+		})
+	}
+}

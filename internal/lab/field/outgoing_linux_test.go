@@ -44,8 +44,12 @@ var ownDatagrams = situation{
 			}
 			time.Sleep(time.Second)
 			h1.stopRouter(unix.SIGKILL)
-			s.launchRouters()
-			h1.mustCarom("drain", "--wait", "--timeout", "20s")
+			time.Sleep(time.Second) // The kernel has noticed by then.
+			withoutRouter := []question{h1.askEcho(83, netip.AddrPortFrom(s.client.Addr6(), 53), 100)}
+			s.keepHosts(withoutRouter, func() {
+				s.launchRouters()
+				h1.mustCarom("drain", "--wait", "--timeout", "20s")
+			})
 			require.NotContains(s.t, h1.mustCarom("flows"), ":53 ")
 		})
 	},
