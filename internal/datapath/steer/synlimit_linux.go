@@ -5,6 +5,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
 
 // chainLimited gets the SYNs above the rate. Its first rule only counts them.
@@ -57,8 +58,8 @@ func (f *family) readCounter(c *conn, chain string) uint64 {
 	if err != nil || len(rules) == 0 {
 		return 0
 	}
-	counter := findAttr(rules[0][nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
-	packets := findAttr(counter, unix.NFTA_COUNTER_PACKETS)
+	counter := nlconn.Find(rules[0][nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
+	packets := nlconn.Find(counter, unix.NFTA_COUNTER_PACKETS)
 	if len(packets) != 8 {
 		return 0
 	}

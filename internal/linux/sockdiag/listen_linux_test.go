@@ -67,9 +67,9 @@ func TestWideRangeNeedsNoMoreRequests(t *testing.T) {
 	defer s.Close()
 	for network, protocol := range map[string]uint8{"tcp": unix.IPPROTO_TCP, "udp": unix.IPPROTO_UDP} {
 		first := uint16(unusedPort(t, network))
-		before := s.seq
+		before := s.conn.Seq
 		_, err := s.HasListenerIn(protocol, []Range{{netip.IPv6Loopback(), first, first}, {netip.IPv6Loopback(), 1, 65535}})
 		require.NoError(t, err)
-		require.LessOrEqual(t, int(s.seq-before), 4, "for each family, one for the first port and one for the rest")
+		require.LessOrEqual(t, int(s.conn.Seq-before), 4, "for each family, one for the first port and one for the rest")
 	}
 }
