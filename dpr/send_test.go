@@ -22,7 +22,9 @@ func TestNumberOfFragments(t *testing.T) {
 		b := newNarrow(t)
 		for range 4 {
 			first := b.fromNetwork(datagram(client, tt.pieces*48-8, dprtest.Options{}))
-			require.False(t, header.IPv4(first.Bytes()).DF())
+			var parsed header.Packet
+			require.Zero(t, parsed.Parse(first.Bytes()))
+			require.False(t, parsed.DF)
 		}
 		require.Len(t, b.takeDeferred(), tt.extra)
 		require.Zero(t, b.DeferredCounts())

@@ -8,10 +8,12 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/google/nftables"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"go.uber.org/goleak"
@@ -21,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/raw"
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -272,9 +273,12 @@ func TestServicesChange(t *testing.T) {
 func TestAHostHasOneRouter(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
-	hasRules := func() (has bool) {
-		require.NoError(t, w.a.Do(func() (err error) { has, err = steer.HasLeftovers(); return err }))
-		return has
+	hasRules := func() bool {
+		var tables []*nftables.Table
+		require.NoError(t, w.a.Do(func() (err error) { tables, err = new(nftables.Conn).ListTables(); return err }))
+		qdiscs, err := w.a.Netlink().QdiscList(nil)
+		require.NoError(t, err)
+		return len(tables) > 0 || slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "clsact" })
 	}
 	_, err := w.a.open()
 	require.ErrorContains(t, err, "another router")

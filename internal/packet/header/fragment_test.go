@@ -6,6 +6,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// DF reports whether the packet must not be fragmented.
+func (h IPv4) DF() bool { return h[6]&(ipv4DF>>8) != 0 }
+
 // The fragments of a packet of 40 bytes with options, one of which belongs in every
 // fragment.
 func TestAppendFragment(t *testing.T) {

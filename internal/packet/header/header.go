@@ -53,12 +53,6 @@ var be = binary.BigEndian
 // to and from netip with netip.AddrFrom16 and netip.Addr.As16.
 type Addr = [16]byte
 
-// V4 returns the v4-mapped form of the first four bytes of b.
-func V4(b []byte) (a Addr) {
-	mapV4(&a, b)
-	return a
-}
-
 // mapV4 writes the v4-mapped form of the first four bytes of b to a, which must be zero. It
 // writes in place: loading an Addr that was just stored in parts would stall the parser.
 func mapV4(a *Addr, b []byte) {

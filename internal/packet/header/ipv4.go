@@ -24,9 +24,6 @@ func (h IPv4) TotalLen() int { return int(be.Uint16(h[2:])) }
 // ID returns the identification that the fragments of a packet share.
 func (h IPv4) ID() uint16 { return be.Uint16(h[4:]) }
 
-// DF reports whether the packet must not be fragmented.
-func (h IPv4) DF() bool { return h[6]&(ipv4DF>>8) != 0 }
-
 // More reports whether more fragments follow this one.
 func (h IPv4) More() bool { return h[6]&(ipv4MF>>8) != 0 }
 

@@ -8,8 +8,8 @@ import (
 )
 
 var (
-	client4 = header.V4([]byte{192, 0, 2, 10})
-	vip4    = header.V4([]byte{198, 51, 100, 1})
+	client4 = header.Addr{10: 0xff, 0xff, 192, 0, 2, 10}
+	vip4    = header.Addr{10: 0xff, 0xff, 198, 51, 100, 1}
 	client6 = header.Addr{0x20, 0x01, 0x0d, 0xb8, 0x00, 0x0c, 15: 0x10}
 	vip6    = header.Addr{0x20, 0x01, 0x0d, 0xb8, 0x00, 0x0f, 15: 0x01}
 )

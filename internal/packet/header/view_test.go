@@ -15,8 +15,8 @@ func TestIPv4View(t *testing.T) {
 	h := header.IPv4(ip4(header.IPv4Fields{Protocol: 17, TOS: 0x12, ID: 0xabcd, FragOffset: 1480, More: true}, make([]byte, 8)))
 	require.Equal(t, []any{20, uint8(0x12), 28, uint16(0xabcd), false, true, 1480, uint8(17), true},
 		[]any{h.HeaderLen(), h.TOS(), h.TotalLen(), h.ID(), h.DF(), h.More(), h.FragOffset(), h.Protocol(), h.ChecksumOK()})
-	require.Equal(t, client4, header.V4(h.Src()))
-	require.Equal(t, vip4, header.V4(h.Dst()))
+	require.Equal(t, client4[12:], h.Src())
+	require.Equal(t, vip4[12:], h.Dst())
 	require.Len(t, h.Payload(), 8)
 
 	h.SetTOS(1)
