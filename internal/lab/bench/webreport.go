@@ -29,7 +29,7 @@ Most scenarios with a target run five times, and the tables show the medians. Th
 
 `
 
-const evaluationUserspace = `Routers in user space need spare processor time. In an earlier measurement, on two cores of a Xeon with 2 GHz, "8 hosts, one" needed three quarters of the machine. Its median there was 1.35 times that of HAProxy, and varied widely from run to run, with whatever else the machine did.
+const evaluationUserspace = `Routers in user space need spare processor time. On a busy machine, they fall further behind HAProxy.
 
 `
 
