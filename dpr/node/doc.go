@@ -3,7 +3,7 @@
 //
 //	n, err := node.Start(node.Config{Keys: []string{secret}, Services: []node.Service{{Name: "web", Port: 80}}})
 //	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
-//	go n.Serve(ln, func(group net.Listener) { ... }) // runs a server on group
+//	go http.Serve(ln, n.Wrap(handler))
 //	...
 //	err = n.Shutdown(ctx)
 //

@@ -10,7 +10,7 @@ import (
 	"weak"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // A connSet knows whether accepted connections are still open. The datapath cannot tell: it also counts those
@@ -22,7 +22,7 @@ type connSet struct {
 	pruneAt   int // the length of conns at which accept prunes next
 }
 
-func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
+func (s *connSet) accept(ln net.Listener, service string) (net.Conn, error) {
 	s.mu.Lock()
 	s.accepting++
 	s.mu.Unlock()
@@ -36,7 +36,7 @@ func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
 	if len(s.conns) >= s.pruneAt {
 		s.prune()
 	}
-	s.conns = append(s.conns, newAcceptedConn(c))
+	s.conns = append(s.conns, newAcceptedConn(c, service))
 	return c, nil
 }
 
@@ -48,22 +48,29 @@ func (s *connSet) prune() {
 	s.pruneAt = 2*len(s.conns) + minGrowth
 }
 
-// endIdle ends the connections that are not spared, and reports whether all are closed and no more are being accepted.
-// A connection's server reads the end of the stream, and closes the connection as if the client had.
-func (s *connSet) endIdle(spare datapath.Spare) (isEmpty bool) {
+// list returns the open connections by their inner tuples, and reports whether more may be about to be accepted.
+func (s *connSet) list() (open map[dpr.FlowKey]acceptedConn, isAccepting bool) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.prune()
-	for _, c := range s.conns {
-		c.endIdle(spare)
+	conns := slices.Clone(s.conns) // A peer's stop must not hold up accept.
+	isAccepting = s.accepting > 0
+	s.mu.Unlock()
+
+	open = make(map[dpr.FlowKey]acceptedConn)
+	for _, c := range conns {
+		if !c.isClosed() {
+			open[c.inner] = c
+		}
 	}
-	return len(s.conns) == 0 && s.accepting == 0
+	return open, isAccepting
 }
 
 // An acceptedConn is a member of a connSet. It holds a socket weakly, so that the collector still closes forgotten ones.
 type acceptedConn struct {
-	socket weak.Pointer[net.TCPConn]
-	other  machineConn // in place of a socket
+	socket     weak.Pointer[net.TCPConn]
+	other      machineConn // in place of a socket
+	service    string
+	inner      dpr.FlowKey
+	acceptedAt time.Time
 }
 
 // A machineConn is a connection that the listener of a Machine has accepted.
@@ -71,13 +78,13 @@ type machineConn interface {
 	net.Conn
 	CloseRead() error
 	IsClosed() bool
-	IdleTime() time.Duration
+	Traffic() flowstate.Traffic
 }
 
-func newAcceptedConn(c net.Conn) acceptedConn {
+func newAcceptedConn(c net.Conn, service string) acceptedConn {
 	socket, _ := c.(*net.TCPConn)
 	other, _ := c.(machineConn)
-	return acceptedConn{socket: weak.Make(socket), other: other}
+	return acceptedConn{socket: weak.Make(socket), other: other, service: service, inner: innerTuple(c), acceptedAt: time.Now()}
 }
 
 // isClosed reports whether c is closed or was collected.
@@ -95,11 +102,22 @@ func isClosedSocket(socket syscall.Conn) bool {
 	return err != nil || raw.Control(func(uintptr) {}) != nil
 }
 
-// endIdle ends c unless it is spared. CloseRead fails only if c has ended.
-func (c acceptedConn) endIdle(spare datapath.Spare) {
-	if socket := c.socket.Value(); socket != nil && !spare(innerTuple(socket), idleTime(socket)) {
+func (c acceptedConn) traffic() flowstate.Traffic {
+	if c.other != nil {
+		return c.other.Traffic()
+	}
+	if traffic, isKnown := kernelTraffic(c.socket.Value()); isKnown {
+		return traffic
+	}
+	return flowstate.Traffic{Silence: time.Since(c.acceptedAt)} // Wrap's own clock then decides alone.
+}
+
+// end lets c's server read the end of the stream, so that it closes the connection as if the client had. CloseRead fails
+// only if c has ended.
+func (c acceptedConn) end() {
+	if socket := c.socket.Value(); socket != nil {
 		_ = socket.CloseRead()
-	} else if c.other != nil && !spare(innerTuple(c.other), c.other.IdleTime()) {
+	} else if c.other != nil {
 		_ = c.other.CloseRead()
 	}
 }
@@ -108,8 +126,12 @@ func (c acceptedConn) endIdle(spare datapath.Spare) {
 func innerTuple(c net.Conn) dpr.FlowKey {
 	end := func(a net.Addr) netip.AddrPort {
 		tcp, _ := a.(*net.TCPAddr) // nil has the zero AddrPort
-		at := tcp.AddrPort()
-		return netip.AddrPortFrom(at.Addr().Unmap().WithZone(""), at.Port())
+		return plainEnd(tcp.AddrPort())
 	}
 	return dpr.FlowKey{Client: end(c.RemoteAddr()), Frontend: end(c.LocalAddr())}
+}
+
+// plainEnd returns one end of a connection as the datapaths name it.
+func plainEnd(at netip.AddrPort) netip.AddrPort {
+	return netip.AddrPortFrom(at.Addr().Unmap().WithZone(""), at.Port())
 }

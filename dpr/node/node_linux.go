@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
@@ -82,8 +83,13 @@ func (p *successorMarker) release() {
 
 func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }
 
-// idleTime returns the sockdiag.IdleTime of a connection, or 0 if that is unknown.
-func idleTime(c *net.TCPConn) time.Duration { return sockdiag.IdleTime(tcpInfo(c)) }
+// kernelTraffic returns what the kernel knows about the data of a connection. c may be nil.
+func kernelTraffic(c *net.TCPConn) (_ flowstate.Traffic, isKnown bool) {
+	if c == nil {
+		return flowstate.Traffic{}, false
+	}
+	return sockdiag.TrafficOf(tcpInfo(c)), true
+}
 
 // kernelRoundTrip returns the round-trip time that the kernel has measured on a connection, or 0 if it has none.
 func kernelRoundTrip(c *net.TCPConn) time.Duration {

@@ -16,11 +16,14 @@ import (
 // A listener accepts a service's connections that this host serves, whichever their entry host is.
 type listener struct {
 	net.Listener
-	node *Node
+	node    *Node
+	service string
 }
 
 // Accept waits for the next connection, which is a [*net.TCPConn].
-func (l *listener) Accept() (net.Conn, error) { return l.node.accepted.accept(l.Listener) }
+func (l *listener) Accept() (net.Conn, error) {
+	return l.node.servers.accepted.accept(l.Listener, l.service)
+}
 
 // Close stops listening, and returns at once. Accepted connections go on. If l was the service's last
 // listener, new connections go to the peers from now on.
@@ -48,7 +51,7 @@ func (n *Node) Listen(service string) (net.Listener, error) {
 			sockets = append(sockets, ln)
 		}
 	}
-	l := &listener{Listener: mergeListeners(sockets), node: n}
+	l := &listener{Listener: mergeListeners(sockets), node: n, service: service}
 	if err := n.addSocket(l, service); err != nil {
 		l.Close()
 		return nil, err
@@ -91,7 +94,7 @@ func (n *Node) Adopt(service string, ln net.Listener) (net.Listener, error) {
 	if _, err := tcp.SyscallConn(); err != nil {
 		return nil, fmt.Errorf("node: service %q: the listener is nil or wrapped (%T): adopt the *net.TCPListener, and wrap the result", service, ln)
 	}
-	l := &listener{Listener: tcp, node: n}
+	l := &listener{Listener: tcp, node: n, service: service}
 	if err := n.adoptSocket(l, service, dpr.TCP, tcp.Addr().(*net.TCPAddr).Port); err != nil {
 		return nil, err
 	}

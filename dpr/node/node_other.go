@@ -5,6 +5,8 @@ package node
 import (
 	"net"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // No router runs on these systems, so no member waits for one.
@@ -21,6 +23,9 @@ func (*successorMarker) claim()                  {}
 func (*successorMarker) release()                {}
 func isRouterRunning() bool                      { return false }
 func isSuccessorWaiting() bool                   { return false }
-func idleTime(*net.TCPConn) time.Duration        { return 0 }
 func kernelRoundTrip(*net.TCPConn) time.Duration { return 0 }
 func isPortInUse(error) bool                     { return false }
+
+func kernelTraffic(*net.TCPConn) (_ flowstate.Traffic, isKnown bool) {
+	return flowstate.Traffic{}, false
+}

@@ -8,21 +8,20 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
-// Serve lets servers close their connections gracefully when a host stops; see [Node.Shutdown]. It accepts the
-// connections of ln, and sorts them by the host that their clients have dialled. For each such host it calls serve on
-// a new goroutine, with a listener that yields that host's connections. When they must end, because that host or this
-// one stops, the listener fails with [net.ErrClosed]. serve should then close them gracefully, and return. So it
-// makes a server, calls its Serve, and then calls http.Server.Shutdown or grpc.Server.GracefulStop.
+// Serve is for a server that can end its connections gracefully only all at once, as that of grpc-go does. Other servers
+// use [Node.Wrap] or [Node.ShouldClose]. It is experimental: it may change in any release.
 //
-// These servers decide which of their connections are idle, so no node ends one before the deadline of a Shutdown.
-// Connections that are accepted while this node has no router count as dialled at this host.
+// Serve accepts the connections of ln, and sorts them by the host that their clients have dialled. For each such host it
+// calls serve on a new goroutine, with a listener that yields that host's connections. When they must end, because that
+// host or this one stops, the listener fails with [net.ErrClosed]. So each call of serve makes a server of its own, calls
+// its Serve, and then its GracefulStop. Connections that are accepted while this node has no router count as dialled at
+// this host.
 //
 // Serve closes ln, and returns when ln has failed and all calls of serve have returned. The error is nil if ln was
-// closed, as by Shutdown. If serve returns or closes its listener too early, Serve fails.
+// closed, as by Shutdown. If serve returns or closes its listener too early, Serve logs that, and fails.
 func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	if ln == nil || serve == nil {
 		return errors.New("node: Serve needs a listener and a function, but one is nil")
@@ -43,6 +42,8 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	fail := func() { end(errServerEnded) }
 	failure := func() error {
 		if err := context.Cause(ctx); err == errServerEnded {
+			// Most programs start Serve with "go", and never see its error.
+			n.cfg.Load().Logger.Error("this host no longer listens", "addr", ln.Addr(), "err", err)
 			return err
 		}
 		return nil
@@ -60,12 +61,10 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 		case err != nil:
 			return err
 		}
-		inner := innerTuple(c)
 		entry := ""
 		if r, _ := n.running(); r != nil {
-			entry = r.findEntryHost(inner)
+			entry = r.findEntryHost(innerTuple(c))
 		}
-		n.servers.ports.LoadOrStore(inner.Frontend.Port(), true)
 		// The entry host gets a new server if it has none, or if its last one has been stopped.
 		for byEntry[entry] == nil || !byEntry[entry].deliver(c) {
 			if ctx.Err() != nil {
@@ -75,7 +74,7 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 			open, stop := context.WithCancel(ctx)
 			l := &entryListener{conns: make(chan net.Conn), addr: ln.Addr(), ended: open.Done(), fail: fail}
 			byEntry[entry] = l
-			n.servers.add(entry, stop)
+			n.servers.addGroup(entry, stop)
 			running.Go(func() {
 				defer l.Close()
 				serve(l)
@@ -84,7 +83,8 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	}
 }
 
-var errServerEnded = errors.New("node: a server of Serve has ended before its listener: let it run until Accept fails")
+var errServerEnded = errors.New("node: a server of Serve has ended before its listener, as happens if all groups " +
+	"share one server: make a new server in each call, and let it run until Accept fails; or use Wrap or ShouldClose instead")
 
 // An entryListener yields the connections of one entry host.
 type entryListener struct {
@@ -122,38 +122,4 @@ func (l *entryListener) Close() error {
 		l.fail()
 	}
 	return nil
-}
-
-// A serverSet knows the servers that Serve has started. Several goroutines may use it at once.
-type serverSet struct {
-	ports sync.Map // has each port at which they have accepted a connection
-
-	mu    sync.Mutex
-	stops map[string][]context.CancelFunc // by entry host
-}
-
-func (s *serverSet) add(entry string, stop context.CancelFunc) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.stops == nil {
-		s.stops = make(map[string][]context.CancelFunc)
-	}
-	s.stops[entry] = append(s.stops[entry], stop)
-}
-
-// stop ends the listeners of an entry host's servers.
-func (s *serverSet) stop(entry string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, stop := range s.stops[entry] {
-		stop()
-	}
-	delete(s.stops, entry)
-}
-
-// spareBusy is the datapath.Spare for the time before a deadline. It leaves the connections of Serve to their servers,
-// which know better than the kernel whether a request is being worked on.
-func (s *serverSet) spareBusy(inner dpr.FlowKey, idle time.Duration) bool {
-	_, isKnown := s.ports.Load(inner.Frontend.Port())
-	return isKnown || idle < flowIdleLimit
 }

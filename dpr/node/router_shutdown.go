@@ -71,6 +71,16 @@ func (r *router) isActive(f *dpr.FlowInfo) bool {
 	return socket[0] != flowstate.SocketGone
 }
 
+// isNeededBy reports whether a service has a flow in use that would not survive this router.
+func (r *router) isNeededBy(service string) bool {
+	redirectedSurvive := r.connectionsSurvive(false)
+	return r.hasActiveFlow(func(f *dpr.FlowInfo) bool {
+		wouldBreak := isRedirected(f) && !redirectedSurvive
+		losesSocket := f.Proto == dpr.UDP && isServedHere(f)
+		return f.Service == service && (wouldBreak || losesSocket)
+	})
+}
+
 // isServingQUIC reports whether a QUIC server of this host may still have a connection in use.
 func (r *router) isServingQUIC() bool {
 	isOpen := make(map[string]bool)
@@ -167,15 +177,22 @@ func (r *router) serveEnd(_ context.Context, caller string, request flowsync.End
 	if len(peer.Frontends) == 0 {
 		return struct{}{}, nil
 	}
-	r.servers.stop(caller) // The servers that Node.Serve runs for the caller close their connections themselves.
-	spare := func(inner dpr.FlowKey, idle time.Duration) bool {
-		if !request.All && r.servers.spareBusy(inner, idle) {
+	spare := datapath.Spare(datapath.SpareNone)
+	if !request.All {
+		spare = r.servers.endIdleOrSpare()
+	}
+	awaited := make(map[dpr.FlowKey]bool)
+	_, err := r.parts.Datapath.Abort(peer.Frontends, func(inner dpr.FlowKey, traffic flowstate.Traffic) bool {
+		if r.findEntryHost(inner) != caller { // At a shared address, another host may have redirected the connection.
 			return true
 		}
-		// At a shared address, another host may have redirected the connection.
-		return r.findEntryHost(inner) != caller
-	}
-	_, err := r.parts.Datapath.Abort(peer.Frontends, spare)
+		isSpared := spare(inner, traffic)
+		if isSpared {
+			awaited[inner] = true
+		}
+		return isSpared
+	})
+	r.servers.askToClose(caller, awaited)
 	return struct{}{}, err
 }
 

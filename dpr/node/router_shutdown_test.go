@@ -2,6 +2,7 @@ package node
 
 import (
 	"io"
+	"log/slog"
 	"net"
 	"net/netip"
 	"testing"
@@ -14,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -30,7 +32,7 @@ func (d *dialledSockets) OuterTuple(inner dpr.FlowKey) dpr.FlowKey {
 func (d *dialledSockets) Abort(frontends []netip.Addr, spare datapath.Spare) (int, error) {
 	for i, a := range d.dialled {
 		inner := dpr.FlowKey{Client: netip.AddrPortFrom(ips("2001:db8:1::1")[0], uint16(i)), Frontend: netip.AddrPortFrom(d.dialled[0], 80)}
-		if datapath.SelectAborted(frontends, spare, d.OuterTuple)(inner, 0) {
+		if datapath.SelectAborted(frontends, spare, d.OuterTuple)(inner, flowstate.Traffic{}) {
 			d.aborted = append(d.aborted, a)
 		}
 	}
@@ -63,6 +65,7 @@ func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 // A server that fails at once, as for lack of a certificate, must not be started again for ever.
 func TestServeFailsWithItsServer(t *testing.T) {
 	n := &Node{sockets: newSocketSet()}
+	n.cfg.Store(&Config{Logger: slog.New(slog.DiscardHandler)})
 	require.ErrorContains(t, n.Serve(nil, nil), "nil")
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

@@ -13,7 +13,6 @@ import (
 	"context"
 	"fmt"
 	"log"
-	"net"
 	"net/http"
 	"os"
 	"os/signal"
@@ -41,16 +40,12 @@ func main() {
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
 	})
-	go n.Serve(ln, func(group net.Listener) { // one group for each host that clients have dialled
-		server := &http.Server{Handler: handler}
-		server.Serve(group) // returns when that host stops, or this one
-		server.Shutdown(context.Background())
-	})
+	go http.Serve(ln, n.Wrap(handler)) // asks clients to reconnect before a host stops
 
 	stop := make(chan os.Signal, 1)
 	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
 	<-stop
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	n.Shutdown(ctx) // new connections go to the peers; open ones may finish
 }

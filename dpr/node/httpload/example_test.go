@@ -16,7 +16,7 @@ func ExampleWrap() {
 	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "hello") })
 
 	web := node.Service{Name: "web"} // With a Port, and on a real address, the host joins its peers.
-	server := &http.Server{Handler: httpload.Wrap(&web, hello)}
+	balanced := httpload.Wrap(&web, hello)
 	n, err := node.Start(node.Config{
 		Addr:     netip.MustParseAddr("127.0.0.1"),
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
@@ -30,6 +30,7 @@ func ExampleWrap() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	server := &http.Server{Handler: n.Wrap(balanced)}
 	go server.Serve(ln)
 	defer server.Close()
 

@@ -51,7 +51,7 @@ func newSite(t *testing.T, persistence time.Duration, wrap func(*node.Service, h
 		}
 		ln, err := s.Node(i).Listen("web")
 		require.NoError(t, err)
-		server := &http.Server{Handler: handler, Protocols: onlyHTTP2()}
+		server := &http.Server{Handler: s.Node(i).Wrap(handler), Protocols: onlyHTTP2()}
 		go server.Serve(ln)
 		t.Cleanup(func() { server.Close() })
 	}
@@ -128,6 +128,23 @@ func TestLastingConnectionsMove(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Both wrappers set the same header then.
+func TestStopFailsNoRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, 0, httpload.Wrap)
+		s.Node(0).Drain(node.StopServing)
+		stopped := make(chan error, 1)
+		byPeer, dials := s.post(s.NewClient(), func() {
+			s.Node(0).Drain(0)
+			go func() { stopped <- s.Node(1).Shutdown(t.Context()) }()
+		})
+		require.Positive(t, byPeer)
+		require.Greater(t, dials, int64(1))
+		require.Len(t, stopped, 1)
+		require.NoError(t, <-stopped)
+	})
 }
 
 func TestWithoutARouter(t *testing.T) {

@@ -1,10 +1,9 @@
 package userspace
 
 import (
-	"time"
-
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
@@ -27,7 +26,7 @@ func Remove() error {
 		for _, c := range served {
 			translated[c] = true
 		}
-		_, err := sockets.Abort(func(c dpr.FlowKey, _ time.Duration) bool { return translated[c] })
+		_, err := sockets.Abort(func(c dpr.FlowKey, _ flowstate.Traffic) bool { return translated[c] })
 		return err
 	})
 	return steer.Remove()

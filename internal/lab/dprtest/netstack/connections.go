@@ -15,17 +15,24 @@ import (
 // Connected reports whether the stack has a socket for a TCP connection, in a state
 // other than LISTEN and TIME_WAIT.
 func (h *Host) Connected(local, remote netip.AddrPort) bool {
+	state, exists := h.stateOf(local, remote)
+	return exists && state != tcp.StateListen && state != tcp.StateTimeWait
+}
+
+// AwaitsFIN reports whether this end of a TCP connection has delivered its FIN, and only waits for that of the other.
+func (h *Host) AwaitsFIN(local, remote netip.AddrPort) bool {
+	state, _ := h.stateOf(local, remote)
+	return state == tcp.StateFinWait2
+}
+
+func (h *Host) stateOf(local, remote netip.AddrPort) (_ tcp.EndpointState, exists bool) {
 	own, other := fullAddress(local), fullAddress(remote)
 	id := stack.TransportEndpointID{LocalAddress: own.Addr, LocalPort: own.Port, RemoteAddress: other.Addr, RemotePort: other.Port}
 	ep, ok := h.stack.FindTransportEndpoint(protocolOf(local.Addr().Unmap()), header.TCPProtocolNumber, id, wireNIC).(tcpip.Endpoint)
 	if !ok {
-		return false
+		return 0, false
 	}
-	switch tcp.EndpointState(ep.State()) {
-	case tcp.StateListen, tcp.StateTimeWait:
-		return false
-	}
-	return true
+	return tcp.EndpointState(ep.State()), true
 }
 
 // Listens reports whether a socket waits for the clients of an address and port.

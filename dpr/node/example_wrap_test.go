@@ -14,14 +14,8 @@ import (
 )
 
 // A web server whose clients lose no request when a host stops, whether this host or the one that they have dialled.
-// HTTP/1.1 connections are closed after their response, and HTTP/2 clients are told to go away. For gRPC, the
-// function is:
-//
-//	server := grpc.NewServer()
-//	pb.RegisterGreeterServer(server, greeter)
-//	server.Serve(ln)
-//	server.GracefulStop()
-func ExampleNode_Serve() {
+// HTTP/1.1 connections are closed after their response, and HTTP/2 clients are told to go away.
+func ExampleNode_Wrap() {
 	n, err := node.Start(node.Config{
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		Services: []node.Service{{Name: "web"}}, // without a port it gets a free one, and serves alone
@@ -40,17 +34,13 @@ func ExampleNode_Serve() {
 		time.Sleep(100 * time.Millisecond)
 		fmt.Fprint(w, "the response is complete")
 	})
-	go n.Serve(ln, func(ln net.Listener) {
-		server := &http.Server{Handler: slow}
-		server.Serve(ln) // returns when these connections must end
-		server.Shutdown(context.Background())
-	})
+	go http.Serve(ln, n.Wrap(slow))
 
 	// The program stops in the middle of a request.
 	stopped := make(chan error)
 	go func() {
 		<-working
-		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
 		stopped <- n.Shutdown(ctx)
 	}()
@@ -60,6 +50,7 @@ func ExampleNode_Serve() {
 	}
 	defer response.Body.Close()
 	text, _ := io.ReadAll(response.Body)
+	http.DefaultClient.CloseIdleConnections() // Otherwise Shutdown would wait two seconds for a further request.
 	fmt.Printf("%s; Shutdown: %v\n", text, <-stopped)
 	// Output: the response is complete; Shutdown: <nil>
 }
