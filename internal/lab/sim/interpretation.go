@@ -25,7 +25,8 @@ func (p loadInterpretation) Build(s *lb.Snapshot) lb.Picker {
 	var ages time.Duration
 	for i := range s.Hosts {
 		if h := &s.Hosts[i]; h.Eligible() {
-			q.hosts, ages = append(q.hosts, level{host: i, conns: float64(h.Open())}), ages+h.Age
+			q.hosts = append(q.hosts, level{host: i, conns: float64(h.Open())})
+			ages += h.Age
 		}
 	}
 	q.reported = s.Taken - ages/time.Duration(max(len(q.hosts), 1))/stretch

@@ -101,8 +101,11 @@ func (w *world) choose(entry, title int) int {
 
 // isFull reports whether a host cannot serve a title, or has no room for it, as far as the entry host knows.
 func (w *world) isFull(h *lb.Host, title int) bool {
+	if h.Open() >= int64(h.Weight) {
+		return true
+	}
 	_, holds := slices.BinarySearch(h.Objects, uint64(title))
-	return h.Open() >= int64(h.Weight) || !holds && h.Load.Disk >= 1
+	return !holds && h.Load.Disk >= 1
 }
 
 // lru deletes the least recently requested title first.
