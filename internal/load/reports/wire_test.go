@@ -306,6 +306,8 @@ func TestFields(t *testing.T) {
 		{"uptime cut", append(list(fieldServices, 1, serviceLen), fieldUptime, 1, 0), false},
 		{"period", with(fieldPeriod, 2, 255, 255), true},
 		{"period cut", with(fieldPeriod, 1, 255), false},
+		{"cluster", with(fieldCluster, 8, 1, 2, 3, 4, 5, 6, 7, 8), true},
+		{"cluster cut", with(fieldCluster, 7, 1, 2, 3, 4, 5, 6, 7), false},
 		{"takeovers", with(fieldTakeovers, 4, 1, 2, 3, 4), true},
 		{"holdings cut", with(fieldHoldings, 3, 1, 2, 3), false},
 		{"takeovers cut", with(fieldTakeovers, 3, 1, 2, 3), false},
@@ -324,6 +326,16 @@ func TestFields(t *testing.T) {
 				require.ErrorIs(t, err, ErrMalformed)
 			}
 		})
+	}
+}
+
+func TestShortFieldOfAnyKindCausesNoPanic(t *testing.T) {
+	for kind := range 256 {
+		for size := range 20 {
+			fields := appendField([]byte{fieldID, 1, 'a'}, byte(kind), make([]byte, size))
+			parse := func() { _, _ = ParseReport(retag(header, fields), oneKey) }
+			require.NotPanics(t, parse, "kind %d with %d bytes", kind, size)
+		}
 	}
 }
 
