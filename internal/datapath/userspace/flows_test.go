@@ -107,6 +107,43 @@ func TestShortFlowsTakeExactlyTheFreeRoom(t *testing.T) {
 	require.Equal(t, map[dpr.Proto]int{dpr.TCP: conns, dpr.UDP: maxFlows - conns}, counts)
 }
 
+// The kernel lists a session that has had only one exchange among the short flows.
+func TestFloodOfLookupsDisplacesNoOlderQuietSession(t *testing.T) {
+	const (
+		maxFlows = 16
+		sessions = 6
+		lookups  = 1000
+	)
+	frontend := netip.MustParseAddrPort("192.0.2.2:53")
+	flow := func(i uint16) dpr.FlowKey {
+		return dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), 5000+i), Frontend: frontend}
+	}
+	kernel := &answeringTuples{countingTuples: &countingTuples{has: map[steer.Tuple]uint32{}}, shortFlows: steer.TimesLeft{}}
+	var quiet []dpr.FlowKey
+	for i := range uint16(sessions) {
+		quiet = append(quiet, flow(i))
+		kernel.shortFlows[flow(i)] = 10 * time.Second
+	}
+	for i := range uint16(lookups) {
+		kernel.shortFlows[flow(sessions+i)] = 20 * time.Second // They have more time left, since they came later.
+	}
+
+	d := NewFlows(kernel, nil, socketsAt{})
+	require.NoError(t, d.Load())
+	service := dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{frontend.Addr()}}
+	e, err := d.NewEngine(dpr.Config{MaxFlows: maxFlows, Services: []dpr.Service{service}})
+	require.NoError(t, err)
+	defer e.Close()
+	d.Restore(nil)
+
+	var adopted []dpr.FlowKey
+	for f := range e.Flows() {
+		adopted = append(adopted, f.FlowKey)
+	}
+	require.Subset(t, adopted, quiet)
+	require.Len(t, adopted, maxFlows/2, "lookups get the rest of UDP's share")
+}
+
 // listedSockets is a kernel that has open connections.
 type listedSockets struct {
 	socketsAt
