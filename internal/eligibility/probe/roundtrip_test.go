@@ -180,13 +180,12 @@ func TestPeersAreNearWithoutProbes(t *testing.T) {
 	}
 }
 
-// addReplies gives a filter a reply each second, and reports whether the last one has changed the Distance.
-func (f *distanceFilter) addReplies(start time.Time, roundTrips ...time.Duration) (hasChanged bool) {
+// addReplies gives a filter a reply each second.
+func (f *distanceFilter) addReplies(start time.Time, roundTrips ...time.Duration) {
 	for i, took := range roundTrips {
 		sent := start.Add(time.Duration(i) * time.Second)
-		hasChanged = f.add(sent, sent.Add(took))
+		f.add(sent, sent.Add(took))
 	}
-	return hasChanged
 }
 
 func TestHowManySlowRepliesMakeAPeerFar(t *testing.T) {
@@ -207,46 +206,56 @@ func TestHowManySlowRepliesMakeAPeerFar(t *testing.T) {
 	}
 }
 
-func TestWhichRepliesOfANearPeerAreNews(t *testing.T) {
-	const quick = ms / 10
-	start := time.Unix(0, 0)
-	f := new(pathTable).filterOf(&probeTarget{nearUntil: start.Add(nearFor + nearRenewal)})
-	require.True(t, f.addReplies(start, quick), "the first")
-	require.False(t, f.addReplies(start.Add(time.Minute), quick), "the same again")
-	require.True(t, f.addReplies(start.Add(2*nearRenewal), quick), "one that renews its day")
-
-	f = new(pathTable).filterOf(&probeTarget{})
-	f.addReplies(start, quick, 3*ms)
-	slow := slices.Repeat([]time.Duration{120 * ms}, maxSamples-2)
-	require.False(t, f.addReplies(start.Add(time.Minute), slow...), "one of many slow ones")
-	require.True(t, f.addReplies(start.Add(time.Hour), 120*ms), "one that pushes out the quickest")
+// A peer replies quickly for three days, and then its uplink is full for most of a day.
+func TestPeerStaysNearForADayAfterItsLastQuickReply(t *testing.T) {
+	var f distanceFilter
+	now := time.Unix(0, 0)
+	replyFor := func(d, roundTrip time.Duration) (changes int) {
+		for range d / time.Minute {
+			now = now.Add(time.Minute)
+			if f.add(now, now.Add(roundTrip)) {
+				changes++
+			}
+		}
+		return changes
+	}
+	require.LessOrEqual(t, replyFor(72*time.Hour, ms), 72, "each change is saved for the next router, so one an hour is enough")
+	replyFor(23*time.Hour, 30*ms)
+	require.False(t, f.IsFar)
+	replyFor(3*time.Hour, 30*ms)
+	require.True(t, f.IsFar)
 }
 
-// The peer has replied slowly to its first probe.
-func TestWhichPathIsTimedBetweenRounds(t *testing.T) {
-	for name, tt := range map[string]struct {
-		isSilent, isNear, isBroken bool
-		isTimed                    bool
-	}{
-		"it may be far":       {isTimed: true},
-		"it is silent":        {isSilent: true},
-		"it is known as near": {isNear: true},
-		"its path has broken": {isBroken: true},
-	} {
-		start := time.Unix(0, 0)
-		list := targetsFor(tt.isSilent, "b")
-		if tt.isNear {
-			list[0].nearUntil = start.Add(nearFor)
-		}
+// Further probes soon prove that a peer is far. If they could prove nothing, they would only add to a busy host's load.
+func TestSlowRepliesCostProbesOnlyIfThePeerMayBeFar(t *testing.T) {
+	quick := func(time.Duration) time.Duration { return ms }
+	unsteady := func(at time.Duration) time.Duration { return min(10*ms+at, 30*ms) }
+	countRounds := func(targets []probeTarget, delay func(time.Duration) time.Duration) (rounds int) {
 		p := newTestTable()
-		p.setTargets(list)
-		reply := parsed(t, replyTo(t, p.playRound(t, noneWorks)[0].Packet))
-		p.handleReply(&reply, start.Add(30*ms), func(*probedPath) {})
-		if tt.isBroken {
-			p.replyRounds(t, noneWorks)
-		}
-		require.Equal(t, tt.isTimed, len(p.probeBetweenRounds()) > 0, name)
+		p.setTargets(targets)
+		probeWithDelay(t, p, func(at time.Duration) time.Duration {
+			rounds++
+			return delay(at)
+		})
+		return rounds
 	}
+	furtherRounds := func(targets []probeTarget) int { return countRounds(targets, unsteady) - countRounds(targets, quick) }
+
+	near := targetsFor(false, "b")
+	near[0].nearUntil = time.Now().Add(time.Hour)
+	const many = 10 // The phase in which a run begins adds or saves a round or two.
+	require.Greater(t, furtherRounds(targetsFor(false, "b")), many, "a new peer")
+	require.Less(t, furtherRounds(near), many, "a peer that is known to be near")
+	require.Less(t, furtherRounds(targetsFor(true, "b")), many, "a peer whose reports have stopped")
+}
+
+func TestPathThatBreaksBeforeItsDistanceIsKnownGetsNoFurtherProbes(t *testing.T) {
+	p := newTestTable("b")
+	reply := parsed(t, replyTo(t, p.playRound(t, noneWorks)[0].Packet))
+	p.handleReply(&reply, time.Unix(0, 0).Add(30*ms), func(*probedPath) {})
+	require.NotEmpty(t, p.probeBetweenRounds())
+	p.replyRounds(t, noneWorks)
+	require.Empty(t, p.probeBetweenRounds())
 }
 
 func TestOnlyANewVerdictOnDistanceIsLogged(t *testing.T) {
