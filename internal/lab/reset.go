@@ -5,6 +5,7 @@ package lab
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"syscall"
@@ -69,6 +70,14 @@ func NextSeq(c *net.TCPConn) (uint32, error) {
 		}
 	})
 	return uint32(seq), errors.Join(failed, err, setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP))
+}
+
+// WrongSeq returns a blind attacker's guess of [NextSeq] that is sure to miss. A fixed seed alone would not ensure that,
+// since the kernel draws the true number.
+func WrongSeq(c *net.TCPConn, dice *rand.Rand) (uint32, error) {
+	const margin = 64 << 20 // more than any window of the kernel or of a datapath
+	next, err := NextSeq(c)
+	return next + margin + dice.Uint32N(1<<32-2*margin), err
 }
 
 func setRepair(c syscall.RawConn, mode int) (err error) {

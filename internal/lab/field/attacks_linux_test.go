@@ -91,13 +91,15 @@ const evaluationTime = time.Second
 func forgeHandshakes(s *site) {
 	h1 := s.host(1)
 	holdConnections(s)
+	dice := rand.New(rand.NewPCG(1, 2))
 	var blind, spoofed [][]byte
 	segment := func(from netip.AddrPort, flags dprtest.Flags, seq uint32) []byte {
-		return dprtest.TCP(from, netip.AddrPortFrom(h1.frontend, 80), dprtest.Options{Flags: flags, Seq: seq, Ack: rand.Uint32()})
+		return dprtest.TCP(from, netip.AddrPortFrom(h1.frontend, 80), dprtest.Options{Flags: flags, Seq: seq, Ack: dice.Uint32()})
 	}
 	for _, first := range []dprtest.Flags{dprtest.SYN, dprtest.FIN | dprtest.ACK, dprtest.RST} {
 		for i, c := range s.held {
-			from, seq := netip.MustParseAddrPort(c.LocalAddr().String()), rand.Uint32()
+			from, _ := c.ends()
+			seq := s.guessWrongly(c, dice)
 			blind = append(blind, segment(from, first, seq))
 			blind = append(blind, slices.Repeat([][]byte{segment(from, dprtest.SYN, seq)}, 3)...)
 			if i%2 == 0 {
@@ -106,7 +108,7 @@ func forgeHandshakes(s *site) {
 		}
 	}
 	for i := range 400 {
-		seq := rand.Uint32()
+		seq := dice.Uint32()
 		spoofed = append(spoofed, slices.Repeat([][]byte{segment(forgeSource(i), dprtest.SYN, seq)}, 3)...)
 		if i >= 200 {
 			spoofed = append(spoofed, segment(forgeSource(i), dprtest.ACK, seq+1))
@@ -201,8 +203,9 @@ func (s *site) attack(to *host) (stop func()) {
 	var running sync.WaitGroup
 	var errs [2]error
 	running.Go(func() {
+		dice := rand.New(rand.NewPCG(1, 2))
 		for port := uint16(10_000); ctx.Err() == nil && errs[0] == nil; port++ {
-			syn := dprtest.Options{Flags: dprtest.SYN, Seq: rand.Uint32()}
+			syn := dprtest.Options{Flags: dprtest.SYN, Seq: dice.Uint32()}
 			for range 2 {
 				errs[0] = errors.Join(errs[0], s.nat.Send(dprtest.TCP(sourceOf(port), frontend, syn)))
 				time.Sleep(10 * time.Millisecond)

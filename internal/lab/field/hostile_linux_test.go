@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -122,21 +123,32 @@ func (s *site) outlastEndedEntries() {
 	time.Sleep(6 * time.Second)
 }
 
+// guessWrongly returns a sequence number that is far from that of a connection's client.
+func (s *site) guessWrongly(c *connection, dice *rand.Rand) uint32 {
+	seq, err := lab.WrongSeq(c.Conn.(*net.TCPConn), dice)
+	require.NoError(s.t, err)
+	return seq
+}
+
 // forgeSegments sends segments in the name of open connections. It knows their ports, but no sequence number.
 func forgeSegments(s *site) {
 	const syn, ack, fin, rst, none = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST, 0
 	s.holdInBothFamilies()
+	dice := rand.New(rand.NewPCG(1, 2))
 	for _, order := range [][]dprtest.Flags{
 		{rst, syn, syn, ack, fin | ack, rst}, {fin | ack, syn, syn, syn, ack, rst | ack}, {syn, ack, ack, rst, syn, rst},
 		{syn, ack, none, fin, syn, none}, {syn, rst},
 	} {
-		isn := rand.Uint32()
+		var isns []uint32
+		for _, c := range s.held {
+			isns = append(isns, s.guessWrongly(c, dice))
+		}
 		for _, flags := range order {
-			o := dprtest.Options{Flags: flags, Seq: isn + 1, Ack: rand.Uint32()}
-			if flags == syn {
-				o.Seq = isn
-			}
-			for _, c := range s.held {
+			for i, c := range s.held {
+				o := dprtest.Options{Flags: flags, Seq: isns[i] + 1, Ack: dice.Uint32()}
+				if flags == syn {
+					o.Seq = isns[i]
+				}
 				client, frontend := c.ends()
 				require.NoError(s.t, s.nat.Send(dprtest.TCP(client, frontend, o)))
 			}
@@ -202,15 +214,16 @@ func (s *site) forgeNewClients() {
 	const forged = 200
 	h1 := s.host(1)
 	s.gateway.shell("ip route add blackhole 2001:db8:f::/48")
+	dice := rand.New(rand.NewPCG(1, 2))
 	for i := range forged {
 		source6 := netip.MustParseAddrPort(fmt.Sprintf("[2001:db8:f:%x::1]:1024", i))
 		for from, to := range map[netip.AddrPort]netip.Addr{forgeSource(i): h1.Addr4(), source6: h1.Addr6()} {
 			frontend := netip.AddrPortFrom(to, 80)
-			isn := rand.Uint32()
+			isn := dice.Uint32()
 			require.NoError(s.t, s.nat.Send(dprtest.TCP(from, frontend, dprtest.Options{Flags: dprtest.SYN, Seq: isn})))
 			time.Sleep(2 * time.Millisecond) // A host replies meanwhile.
 			if i%2 == 0 {
-				blind := dprtest.Options{Flags: dprtest.ACK, Seq: isn + 1, Ack: rand.Uint32()}
+				blind := dprtest.Options{Flags: dprtest.ACK, Seq: isn + 1, Ack: dice.Uint32()}
 				require.NoError(s.t, s.nat.Send(dprtest.TCP(from, frontend, blind)))
 			}
 		}
@@ -245,8 +258,10 @@ func forgeForBoundClients(s *site) {
 		}
 		return servers
 	}
+	dice := rand.New(rand.NewPCG(1, 2))
 	forge := func(port uint16, o dprtest.Options) {
-		o.Flags, o.Seq = dprtest.SYN, rand.Uint32()
+		o.Flags = dprtest.SYN
+		o.Seq = dice.Uint32()
 		for range 3 {
 			for _, c := range victims {
 				client, frontend := c.ends()
