@@ -39,9 +39,10 @@ func newAudience(films []film, pace time.Duration, clusters ...*cluster) *audien
 func (a *audience) run(ctx context.Context) {
 	var viewers sync.WaitGroup
 	defer viewers.Wait()
+	dice := rand.New(rand.NewPCG(1, 2)) // Each run has the same viewers.
 	for {
-		v := a.chooseFilm()
-		at := netip.AddrPortFrom(hostAddr(rand.IntN(hosts)), uint16(firstPort+v))
+		v := a.chooseFilm(dice)
+		at := netip.AddrPortFrom(hostAddr(dice.IntN(hosts)), uint16(firstPort+v))
 		for _, c := range a.clusters {
 			viewers.Go(func() {
 				if err := a.watch(ctx, c, at, v); err != nil && ctx.Err() == nil {
@@ -58,15 +59,15 @@ func (a *audience) run(ctx context.Context) {
 	}
 }
 
-func (a *audience) chooseFilm() int {
+func (a *audience) chooseFilm(dice *rand.Rand) int {
 	favourite := int(a.favourite.Load())
 	if favourite == noFavourite {
-		return rand.IntN(len(a.films))
+		return dice.IntN(len(a.films))
 	}
-	if rand.IntN(4) > 0 {
+	if dice.IntN(4) > 0 {
 		return favourite
 	}
-	return (favourite + 1 + rand.IntN(len(a.films)-1)) % len(a.films) // any other
+	return (favourite + 1 + dice.IntN(len(a.films)-1)) % len(a.films) // any other
 }
 
 // watch plays a film as an HLS player does, and checks the content. To be turned away is no error.

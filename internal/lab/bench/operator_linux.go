@@ -77,6 +77,7 @@ const reloads = 20
 // router has redirected; round robin makes that 9 of 16.
 func (c *faultCluster) reloadOften() error {
 	all := len(c.sessions) + c.o.parked
+	dice := rand.New(rand.NewPCG(1, 2))
 	for i := range reloads {
 		r, err := c.order(orderReload)
 		if err != nil {
@@ -88,7 +89,8 @@ func (c *faultCluster) reloadOften() error {
 		if i == 0 {
 			logProgress("reload: the router has %d redirected connections", r.Redirected)
 		}
-		if err := c.Sleep(400*time.Millisecond + rand.N(500*time.Millisecond)); err != nil {
+		pause := time.Duration(400+dice.IntN(500)) * time.Millisecond
+		if err := c.Sleep(pause); err != nil {
 			return err
 		}
 	}
