@@ -16,6 +16,8 @@ import (
 // A connSet knows whether accepted connections are still open. The datapath cannot tell: it also counts those
 // of a program that shares the port. A wrapper could, but would hide the *net.TCPConn from the server.
 type connSet struct {
+	ports sync.Map
+
 	mu        sync.Mutex
 	accepting int // calls of accept that may yet add a connection
 	conns     []acceptedConn
@@ -36,7 +38,9 @@ func (s *connSet) accept(ln net.Listener, service string) (net.Conn, error) {
 	if len(s.conns) >= s.pruneAt {
 		s.prune()
 	}
-	s.conns = append(s.conns, newAcceptedConn(c, service))
+	accepted := newAcceptedConn(c, service)
+	s.conns = append(s.conns, accepted)
+	s.ports.LoadOrStore(accepted.inner.Frontend.Port(), true)
 	return c, nil
 }
 
@@ -48,20 +52,18 @@ func (s *connSet) prune() {
 	s.pruneAt = 2*len(s.conns) + minGrowth
 }
 
-// list returns the open connections by their inner tuples, and reports whether more may be about to be accepted.
-func (s *connSet) list() (open map[dpr.FlowKey]acceptedConn, isAccepting bool) {
+// list returns the open connections, and reports whether more may be about to be accepted.
+func (s *connSet) list() (open []acceptedConn, isAccepting bool) {
 	s.mu.Lock()
-	conns := slices.Clone(s.conns) // A peer's stop must not hold up accept.
-	isAccepting = s.accepting > 0
-	s.mu.Unlock()
+	defer s.mu.Unlock()
+	s.prune()
+	return slices.Clone(s.conns), s.accepting > 0
+}
 
-	open = make(map[dpr.FlowKey]acceptedConn)
-	for _, c := range conns {
-		if !c.isClosed() {
-			open[c.inner] = c
-		}
-	}
-	return open, isAccepting
+// hasAcceptedAt reports whether the set has ever had a connection at a local port.
+func (s *connSet) hasAcceptedAt(port uint16) bool {
+	_, has := s.ports.Load(port)
+	return has
 }
 
 // An acceptedConn is a member of a connSet. It holds a socket weakly, so that the collector still closes forgotten ones.

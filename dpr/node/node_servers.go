@@ -78,8 +78,8 @@ func (s *serverSet) isAwaitedByPeer(inner dpr.FlowKey) bool {
 // connections are closed, and no more are being accepted.
 func (s *serverSet) endIdle() (areAllClosed bool) {
 	open, isAccepting := s.accepted.list()
-	for inner, c := range open {
-		if s.web.isIdle(inner, c.traffic()) {
+	for _, c := range open {
+		if s.web.isIdle(c.inner, c.traffic()) {
 			c.end()
 		}
 	}
@@ -91,6 +91,10 @@ func (s *serverSet) endIdle() (areAllClosed bool) {
 // is gentler than a reset.
 func (s *serverSet) endIdleOrSpare() datapath.Spare {
 	open, _ := s.accepted.list()
+	byTuple := make(map[dpr.FlowKey]*acceptedConn, len(open))
+	for i := range open {
+		byTuple[open[i].inner] = &open[i]
+	}
 	return func(inner dpr.FlowKey, traffic flowstate.Traffic) (isSpared bool) {
 		if traffic.IsOver {
 			return false
@@ -98,10 +102,12 @@ func (s *serverSet) endIdleOrSpare() datapath.Spare {
 		if !s.web.isIdle(inner, traffic) {
 			return true
 		}
-		c, isAccepted := open[inner]
-		if isAccepted {
+		if c := byTuple[inner]; c != nil {
 			c.end()
+			return true
 		}
-		return isAccepted
+		// At the port of one of the node's listeners, Wrap knows nothing of such a connection. It waits to be accepted, or
+		// belongs to the program that this one replaces.
+		return s.accepted.hasAcceptedAt(inner.Frontend.Port())
 	}
 }

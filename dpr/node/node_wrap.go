@@ -28,19 +28,21 @@ func (n *Node) shouldClose(inner dpr.FlowKey) bool {
 	return n.sockets.listening.Err() != nil || n.servers.isAwaitedByPeer(inner)
 }
 
-// Wrap returns a handler that calls next, and lets the stop of any host cut no request of HTTP/1 or HTTP/2. If next is
-// nil, it is [http.DefaultServeMux]. next gets the server's own ResponseWriter and Request.
+// Wrap returns a handler that calls next, and ends connections of HTTP/1 and HTTP/2 gracefully when a host stops. If next
+// is nil, it is [http.DefaultServeMux]. next gets the server's own ResponseWriter and Request.
 //
 // While [Node.ShouldClose] is true of a connection, its responses have "Connection: close" (RFC 9112, section 9.6), which
 // for HTTP/2 is a GOAWAY (RFC 9113, section 6.8). The client then dials again for its next request. If the last response
-// has been delivered, and no request follows for two seconds, the connection is idle, and the node ends it.
+// has been delivered, and no request follows for two seconds, the connection is idle, and the node closes it. A
+// request may cross that close, as it may cross that of an idle timeout.
 //
 // A connection is never idle after a request with the header Upgrade or the method CONNECT, since its handler may have
 // hijacked it. The owner of such a connection, and a handler that streams without end, must end it themselves.
 //
-// Wrap must be the outermost handler, and must see all requests at its ports. A connection at such a port that has
-// brought it no request counts as idle after two seconds of silence. So does one at any of the program's ports over
-// which neither end has ever sent a byte.
+// Wrap must be the outermost handler, and must see all requests at its ports, with the addresses of their sockets. A
+// connection at such a port that has brought it no request counts as idle after two seconds of silence. So does a
+// connection of any service over which neither end has ever sent a byte. The handler of golang.org/x/net/http2/h2c is
+// really a server, and belongs outside of Wrap.
 func (n *Node) Wrap(next http.Handler) http.Handler {
 	if next == nil {
 		next = http.DefaultServeMux

@@ -9,9 +9,13 @@ import (
 	"runtime"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // requestFrom returns a request as a server makes it for a new connection.
@@ -54,6 +58,48 @@ func TestWrapForgetsEndedConnections(t *testing.T) {
 	require.True(t, knowsAny())
 	require.NoError(t, c.Close())
 	require.Eventually(t, func() bool { return !knowsAny() }, time.Minute, 10*time.Millisecond)
+}
+
+// A server has opened its own socket, so a stop resets its idle connections.
+func TestWhichWrappedConnectionsAStopResets(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &Node{sockets: newSocketSet()}
+		handler := n.Wrap(doNothing)
+		client := netip.MustParseAddrPort("192.0.2.1:40000")
+		inner := dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80")}
+		silent := flowstate.Traffic{Silence: time.Minute}
+		isSpared := n.servers.endIdleOrSpare()
+
+		webSocket := requestFrom(client)
+		webSocket.Header.Set("Upgrade", "websocket")
+		handler.ServeHTTP(nil, webSocket)
+		time.Sleep(time.Minute)
+		require.True(t, isSpared(inner, silent))
+		runtime.KeepAlive(webSocket)
+
+		later := requestFrom(client)
+		later.ProtoMajor = 2
+		handler.ServeHTTP(nil, later)
+		time.Sleep(time.Minute)
+		require.False(t, isSpared(inner, flowstate.Traffic{}), "a connection of HTTP/2 has the same ends now, and only pings")
+		require.True(t, isSpared(inner, flowstate.Traffic{Silence: time.Minute, IsSending: true}), "its client reads slowly")
+		runtime.KeepAlive(later)
+	})
+}
+
+func TestStopSparesWhatItsListenerHasNotAccepted(t *testing.T) {
+	n := &Node{sockets: newSocketSet()}
+	server := httptest.NewUnstartedServer(n.Wrap(doNothing))
+	server.Listener = &listener{Listener: server.Listener, node: n}
+	server.Start()
+	defer server.Close()
+	_, err := server.Client().Head(server.URL)
+	require.NoError(t, err)
+	ofFormerProgram := dpr.FlowKey{
+		Client:   netip.MustParseAddrPort("192.0.2.1:40000"),
+		Frontend: netip.MustParseAddrPort(server.Listener.Addr().String()),
+	}
+	require.True(t, n.servers.endIdleOrSpare()(ofFormerProgram, flowstate.Traffic{Silence: time.Minute}))
 }
 
 // BenchmarkWrap gives each goroutine a hundred connections, whose requests take turns.

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
@@ -71,14 +72,23 @@ func (r *router) isActive(f *dpr.FlowInfo) bool {
 	return socket[0] != flowstate.SocketGone
 }
 
-// isNeededBy reports whether a service has a flow in use that would not survive this router.
-func (r *router) isNeededBy(service string) bool {
+// findDependentServices returns the services with a flow in use that would not survive this program.
+func (r *router) findDependentServices() map[string]bool {
+	services := make(map[string]bool)
+	flows, err := r.Connections()
+	if err != nil {
+		return services
+	}
 	redirectedSurvive := r.connectionsSurvive(false)
-	return r.hasActiveFlow(func(f *dpr.FlowInfo) bool {
-		wouldBreak := isRedirected(f) && !redirectedSurvive
-		losesSocket := f.Proto == dpr.UDP && isServedHere(f)
-		return f.Service == service && (wouldBreak || losesSocket)
-	})
+	for f := range flows {
+		losesRouter := isRedirected(&f) && !redirectedSurvive
+		losesSocket := f.Proto == dpr.UDP && isServedHere(&f)
+		wouldBreak := losesRouter || losesSocket
+		if wouldBreak && !services[f.Service] && r.isActive(&f) {
+			services[f.Service] = true
+		}
+	}
+	return services
 }
 
 // isServingQUIC reports whether a QUIC server of this host may still have a connection in use.
@@ -170,20 +180,47 @@ func (r *router) forgetPeers() {
 
 // serveEnd is the other side of endFlows. It ends the connections that this host serves for a peer whose router stops.
 func (r *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (struct{}, error) {
+	if request.All {
+		return struct{}{}, r.endFlowsOf(caller, datapath.SpareNone)
+	}
+	r.stoppingPeers.Store(caller, true)
+	cadence.Signal(r.peerStops)
+	return struct{}{}, nil
+}
+
+// helpStoppingPeers does the repeated work of serveEnd, until ctx is done. Each pass lists all sockets. At a busy host,
+// that takes longer than the peer waits for a response, and more processor time than its calls may use.
+func (r *router) helpStoppingPeers(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-r.peerStops:
+		}
+		for peer := range r.stoppingPeers.Range {
+			r.stoppingPeers.Delete(peer)
+			began := time.Now()
+			_ = r.endFlowsOf(peer.(string), r.servers.endIdleOrSpare()) // The peer asks again, until its deadline.
+			// The pause leaves at least half of a processor to the servers.
+			if !cadence.Sleep(ctx, time.Since(began)) {
+				return nil
+			}
+		}
+	}
+}
+
+// endFlowsOf resets the connections that this host serves for a peer. It asks the servers to close those that are spared.
+func (r *router) endFlowsOf(id string, spare datapath.Spare) error {
 	// The wiring has the peer without the addresses that it must not claim.
 	r.mu.Lock()
-	peer := r.wiring.peers[caller]
+	peer := r.wiring.peers[id]
 	r.mu.Unlock()
 	if len(peer.Frontends) == 0 {
-		return struct{}{}, nil
-	}
-	spare := datapath.Spare(datapath.SpareNone)
-	if !request.All {
-		spare = r.servers.endIdleOrSpare()
+		return nil
 	}
 	awaited := make(map[dpr.FlowKey]bool)
 	_, err := r.parts.Datapath.Abort(peer.Frontends, func(inner dpr.FlowKey, traffic flowstate.Traffic) bool {
-		if r.findEntryHost(inner) != caller { // At a shared address, another host may have redirected the connection.
+		if r.findEntryHost(inner) != id { // At a shared address, another host may have redirected the connection.
 			return true
 		}
 		isSpared := spare(inner, traffic)
@@ -192,8 +229,8 @@ func (r *router) serveEnd(_ context.Context, caller string, request flowsync.End
 		}
 		return isSpared
 	})
-	r.servers.askToClose(caller, awaited)
-	return struct{}{}, err
+	r.servers.askToClose(id, awaited)
+	return err
 }
 
 // findEntryHost returns the peer that has redirected a connection here, or "" for this host's own clients. A frontend

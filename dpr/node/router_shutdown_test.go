@@ -12,7 +12,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
@@ -43,21 +42,20 @@ func (d *dialledSockets) Abort(frontends []netip.Addr, spare datapath.Spare) (in
 func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 	own, ofB, ofC := "2001:db8::1", "2001:db8::2", "2001:db8::3"
 	for name, tt := range map[string]struct {
-		all     bool
+		spare   datapath.Spare
 		claimed []netip.Addr
 		want    []netip.Addr
 	}{
-		"its own address":  {true, ips(ofB), ips(ofB)},
-		"only idle ones":   {false, ips(ofB), nil},
-		"shared addresses": {true, ips(own, ofB, ofC), ips(ofB)},
+		"its own address":  {datapath.SpareNone, ips(ofB), ips(ofB)},
+		"only idle ones":   {new(serverSet).endIdleOrSpare(), ips(ofB), nil},
+		"shared addresses": {datapath.SpareNone, ips(own, ofB, ofC), ips(ofB)},
 	} {
 		n, sockets := new(stub).node(t), &dialledSockets{dialled: ips(own, ofB, ofC)}
 		n.parts.useSystem(sockets)
 		b, c := reports.Member{ID: "b", Frontends: tt.claimed}, reports.Member{ID: "c", Frontends: ips(ofC)}
 		n.wiring.peers = map[string]reports.Member{"b": b, "c": c}
 		n.publish(func(v *view) { v.cluster = &cluster.Output{Peers: []cluster.Peer{{Member: &b}, {Member: &c}}} })
-		_, err := n.serveEnd(t.Context(), "b", flowsync.EndRequest{All: tt.all})
-		require.NoError(t, err)
+		require.NoError(t, n.endFlowsOf("b", tt.spare))
 		require.Equal(t, tt.want, sockets.aborted, name)
 	}
 }

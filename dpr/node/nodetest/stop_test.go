@@ -73,6 +73,14 @@ func (s *stop) dial(address string) net.Conn {
 	return c
 }
 
+// newHTTP2Client returns a client that pings each second, so that its connection is never silent.
+func (s *stop) newHTTP2Client() *http.Client {
+	transport := &http.Transport{DialContext: s.Dial, Protocols: new(http.Protocols), HTTP2: &http.HTTP2Config{SendPingTimeout: time.Second}}
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	s.t.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Transport: transport}
+}
+
 // connect returns both ends of a new connection.
 func (s *stop) connect(address string) (client, server net.Conn) {
 	client = s.dial(address)
@@ -172,11 +180,7 @@ func TestWrapEndsIdleConnections(t *testing.T) {
 		ask(t, s.dial(s.dialled), "GET", "")
 		ask(t, s.dial(s.dialled), "GET", "Upgrade: h2c\r\n")
 		fmt.Fprint(s.dial(s.dialled), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00") // but no request
-
-		pinging := &http.Transport{DialContext: s.Dial, Protocols: new(http.Protocols), HTTP2: &http.HTTP2Config{SendPingTimeout: time.Second}}
-		pinging.Protocols.SetUnencryptedHTTP2(true)
-		defer pinging.CloseIdleConnections()
-		_, err := (&http.Client{Transport: pinging}).Head("http://" + s.dialled)
+		_, err := s.newHTTP2Client().Head("http://" + s.dialled)
 		require.NoError(t, err)
 
 		require.NoError(t, <-s.begin(promptly))
@@ -212,6 +216,31 @@ func TestWrapCutsNoRequest(t *testing.T) {
 		second := ask(t, client, "POST", "")
 		require.Equal(t, http.StatusOK, second.StatusCode)
 		require.True(t, second.Close)
+		require.NoError(t, <-ended)
+	})
+}
+
+// A client of HTTP/2 pauses between its requests, for less than two seconds.
+func TestWrapLeavesBusyClientsToTheGoAway(t *testing.T) {
+	eachStop(t, func(t *testing.T, s *stop) {
+		clients := make(chan string, 1)
+		s.serveWrapped(func(_ http.ResponseWriter, r *http.Request) {
+			clients <- r.RemoteAddr
+			time.Sleep(longSilence)
+		})
+		client := s.newHTTP2Client()
+		_, err := client.Head("http://" + s.dialled)
+		require.NoError(t, err)
+		connection := <-clients
+
+		ended := s.begin(limit)
+		for range 2 {
+			_, err := client.Head("http://" + s.dialled)
+			require.NoError(t, err)
+			require.Equal(t, connection, <-clients)
+			time.Sleep(1500 * time.Millisecond)
+		}
+		require.Len(t, ended, 1, "the last response has ended the connection")
 		require.NoError(t, <-ended)
 	})
 }
