@@ -122,7 +122,8 @@ var connectionCaptures = map[string][]captureRun{
 	// A FIN without ACK proves nothing; the one with ACK ends the flow.
 	"tcp_fin_before_synack": {{
 		service:  captureService(dpr.TCP, 443, "203.0.113.1"),
-		verdicts: "ffpfp",
+		verdicts: "ffpfd", // the reset comes from this host, but h2 serves the connection
+		drops:    map[string]uint64{"unsolicited": 1},
 		states:   states{flowstate.Closing: 1}, out: 1,
 	}},
 	// The server checks the window, the engine does not.

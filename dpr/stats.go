@@ -28,7 +28,7 @@ const (
 	dropFragmentLost
 	// dropNoChecksum: a UDP datagram over IPv6 has no checksum (RFC 8200, section 8.1).
 	dropNoChecksum
-	// dropUnsolicited: a peer sent a reply for a flow that it does not serve for this host.
+	// dropUnsolicited: a peer, or this host's stack, sent a reply for a flow that it does not serve for this host.
 	dropUnsolicited
 	// dropNoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	dropNoNATEntry

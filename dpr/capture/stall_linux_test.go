@@ -14,6 +14,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // silence is how long a test listens for a reply that must not come.
@@ -204,6 +206,53 @@ func TestAStalledHostsDatagramsWaitForTheirTranslation(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, dialled.String(), from.String())
 	}
+}
+
+// A segment may reach the entry host's kernel just before a stall ends, so that the reset leaves just afterwards. No test
+// can hit that moment, so this one sends such resets itself.
+func TestAResetThatOutlastsAStallBreaksNothing(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	begunInStall := w.stall(t, w.a)
+	w.resume(t, w.a)
+	require.True(t, w.passesReset(t, begunInStall), "the kernel serves it, though the engine has redirected its first SYN")
+	for _, addr := range addrsOf(w.a.Host) {
+		redirected := w.dial(t, "tcp", addr, 1)
+		require.Equal(t, "b", redirected.host)
+		require.False(t, w.passesReset(t, redirected), redirected)
+	}
+}
+
+// passesReset sends a reset for a connection from host a, and reports whether the client gets it.
+func (w *world) passesReset(t *testing.T, s *session) bool {
+	t.Helper()
+	client := netip.MustParseAddrPort(s.LocalAddr().String())
+	frontend := netip.MustParseAddrPort(s.RemoteAddr().String())
+	sender, err := w.a.ListenPacket("ip:tcp", frontend.Addr().String())
+	require.NoError(t, err)
+	defer sender.Close()
+	receiver, err := w.client.ListenPacket("ip:tcp", client.Addr().String())
+	require.NoError(t, err)
+	defer receiver.Close()
+
+	// The reset of an unknown connection must always pass, so it ends the wait.
+	unknown := netip.AddrPortFrom(client.Addr(), 1)
+	for _, to := range []netip.AddrPort{client, unknown} {
+		reset := dprtest.TCP(frontend, to, dprtest.Options{Flags: dprtest.RST})
+		_, err = sender.WriteTo(reset[len(reset)-header.TCPLen:], receiver.LocalAddr())
+		require.NoError(t, err)
+	}
+	require.NoError(t, receiver.SetReadDeadline(time.Now().Add(limit)))
+	segment := make(header.TCP, 1500)
+	hasPassed := false
+	for segment.DstPort() != unknown.Port() {
+		_, _, err = receiver.ReadFrom(segment)
+		require.NoError(t, err)
+		if segment.Flags() == header.RST && segment.DstPort() == client.Port() {
+			hasPassed = true
+		}
+	}
+	return hasPassed
 }
 
 func TestAStalledHostRefusesSYNs(t *testing.T) {

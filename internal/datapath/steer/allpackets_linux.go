@@ -14,7 +14,9 @@ import (
 // by themselves which packets the kernel may have.
 //
 // TCP needs no list, since only resets do harm. The entry host's kernel resets the segments of a redirected connection.
-// The serving host's kernel sends its segments untranslated, and the client resets those. Both kinds are held back.
+// The serving host's kernel sends its segments untranslated, and the client resets those. Both kinds wait for
+// the engine, which knows whose they are. The rules for that must not ask whether the program stalls: a heartbeat may
+// come or lapse between a segment and its reset, or between two rules.
 //
 // A UDP server would take a redirected flow for a new one. So the rules note which flows have arrived at this host's
 // addresses, and which the engine has delivered. A flow that is in both lists is served here, and one that is in neither
@@ -28,21 +30,19 @@ const (
 	listBypassed  flowList = "udp_bypassed"
 )
 
-// setAttached is filled if a copy has just found the TUN, which goes when its program ends.
+// setAttached is filled if a copy has lately found the TUN, which goes when its program ends.
 const setAttached = "attached"
 
 const (
 	// maxPause takes the place of aliveTimeout. After this time the peers give up a silent host.
 	maxPause = 27 * time.Second
-	// attachedTimeout only has to last from one rule to the next.
-	attachedTimeout = 100 * time.Millisecond
 	// bypassTime is how long a connection that the kernel has accepted stays away from the engine. The engine may yet
 	// find its first SYN in the TUN and redirect that, so this must be longer than dpr.Timeouts.Embryonic.
 	bypassTime = 5 * time.Minute
 )
 
-// pause leaves a packet in the TUN's queue if the program stalls. If the program runs or has ended, the next rule applies.
-var pause = slices.Concat(stale, alive, jump("pause"))
+// pause leaves a packet in the TUN's queue. If the program has ended, or has stalled for maxPause, the next rule applies.
+var pause = slices.Concat(alive, jump("pause"))
 
 // writeAllPackets adds the sets and chains that only these rules need. It must precede the other rules of the chains
 // that it adds to.
@@ -59,9 +59,7 @@ func (r *ruleset) writeAllPackets(t *table) {
 	t.addRule("pause", t.copyToEngine())
 	t.addRule("pause", in(heartbeatKey, setAttached), drop)
 	t.addRule("pause", setMark(0))
-	toTUN := leavesBy(r.tun)
-	t.addRule("copies", stale, toTUN, heartbeatKey, keepInSet(setAttached, attachedTimeout))
-	t.addRuleFor("copies", t.src, addrsOf(r.Services, dpr.TCP), drop) // the engine would pass on the kernel's reset
+	t.addRule("copies", leavesBy(r.tun), heartbeatKey, keepInSet(setAttached, FreshTimeout))
 }
 
 // writeAllOwn adds the rules for packets to this host's addresses.
@@ -102,6 +100,7 @@ func (r *ruleset) writeAllEgress(t *table) {
 	neverArrived := slices.Concat(listArrived.lacks(flow), listBypassed.lacks(flow))
 
 	t.addErrorRules("postrouting", "own_errors")
+	t.addRule("postrouting", knowsNoConnection, in(flow, setBypassed), accept) // the engine may think that a peer serves it
 	for _, s := range r.Services {
 		isFromService := slices.Concat(protocol(byte(s.Proto)), fromPortOf(s))
 		t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, fresh, setMark(markSteal), accept)
