@@ -93,7 +93,7 @@ func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
 	var network *raw.Socket
 	require.NoError(t, h.Do(func() (err error) {
 		if network, err = raw.Open(); err == nil && mode != dpr.L2 {
-			router.Tunnel, err = gue.Open(gue.Config{Addr: netip.AddrPortFrom(h.Addr4(), 0), Keys: []string{"the key of a test's cluster"}})
+			router.Tunnel, err = gue.Open(gue.Config{Addr: netip.AddrPortFrom(h.Addr4(), 0), Keys: []string{"the key of a test's cluster"}, GRO: true})
 		}
 		return err
 	}))

@@ -9,9 +9,14 @@
 //
 // The rules fail open. If nothing reads the TUN for a second, the kernel serves this host's new clients itself, and
 // local connections go on. While the program only stalls, redirected connections and UDP flows pause, at the entry host
-// as at the serving host. They are reset after 27 s, or as soon as the TUN disappears with its program, which a
+// as at the serving host. The pause ends after 27 s, or when the TUN disappears with its program, which a
 // persistent TUN does not. From then on, the rules that a killed program has left change no packet. The next [Open]
 // replaces them, and "carom remove" removes them.
+//
+// The redirected connections are then broken, but a client learns that only when it sends something. If the program has
+// ended on the entry host, that host's kernel replies with a reset. If it has ended on the serving host, the entry host's
+// engine does, once the serving host has left its snapshots. A client that only waits for a reply may hang until its own
+// timeout. So drain before the program ends, as examples/router does.
 //
 // The rules remember 65,536 UDP sessions of each IP version, and as many flows that have not had three datagrams in quick
 // succession. During a stall, this host's own server may get the datagrams of further flows. A UDP flow that begins

@@ -78,7 +78,6 @@ func TestThreeHosts(t *testing.T) {
 					require.Equal(t, "a", dial(t, client, frontend).host)
 				}
 			}
-			require.NoError(t, routers[1].Stop(syscall.SIGTERM, waitLimit))
 		})
 	}
 }

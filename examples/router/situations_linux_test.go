@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"os/exec"
+	"os/signal"
 	"regexp"
 	"strings"
 	"syscall"
@@ -110,6 +111,56 @@ func TestAPeersServerStops(t *testing.T) {
 
 	startServer(t, b)
 	redirectToB(t, client, a)
+}
+
+func TestTheProgramDrainsBeforeItEnds(t *testing.T) {
+	t.Parallel()
+	if signal.Ignored(syscall.SIGHUP) { // the routers would inherit that, unless this process has a handler
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGHUP)
+	}
+	for role, tt := range map[string]struct {
+		ends, stays int
+		signal      syscall.Signal
+		remaining   string
+	}{
+		"entry host":   {ends: 0, stays: 1, signal: syscall.SIGTERM, remaining: "[10.0.0.2]"},
+		"serving host": {ends: 1, stays: 0, signal: syscall.SIGHUP, remaining: "[10.0.0.1]"},
+	} {
+		t.Run(role, func(t *testing.T) {
+			t.Parallel()
+			l := lab.NewForTest(t)
+			client := addHost(t, l, "client", 101)
+			a := addHost(t, l, "a", 1)
+			routers := []*lab.Process{start(t, a), start(t, addHost(t, l, "b", 2))}
+			redirected := redirectToB(t, client, a)
+
+			// These connections stay open, so without a drain b would get every other one.
+			require.NoError(t, routers[tt.ends].Signal(tt.signal))
+			var local []*connection
+			for deadline := time.Now().Add(waitLimit); len(local) < 20; time.Sleep(20 * time.Millisecond) {
+				require.True(t, time.Now().Before(deadline), "b still gets connections")
+				if c := dial(t, client, frontendsOf(a)[len(local)%2]); c.host == "a" {
+					local = append(local, c)
+				} else {
+					local = nil
+				}
+			}
+			for _, c := range redirected {
+				c.transfer(t)
+			}
+
+			require.Eventually(t, routers[tt.ends].HasEnded, waitLimit, 100*time.Millisecond)
+			require.NoError(t, routers[tt.ends].Wait())
+			require.Eventually(t, func() bool {
+				_, afterJoin, _ := strings.Cut(routers[tt.stays].Output(), "the hosts are now [10.0.0.1 10.0.0.2]")
+				return strings.Contains(afterJoin, "the hosts are now "+tt.remaining)
+			}, waitLimit, 100*time.Millisecond)
+			for i, c := range redirected {
+				c.requireReset(t)
+				local[i].transfer(t)
+			}
+		})
+	}
 }
 
 // resetLimit is long enough for a dead peer to be given up, and for the client's next retransmission after that.
