@@ -145,7 +145,12 @@ func dial(t *testing.T, client *lab.Host, frontend netip.Addr) *connection {
 // transfer sends some megabytes, and requires that the same come back.
 func (c *connection) transfer(t *testing.T) {
 	t.Helper()
-	sent := make([]byte, 4<<20)
+	c.echo(t, 4<<20)
+}
+
+func (c *connection) echo(t *testing.T, size int) {
+	t.Helper()
+	sent := make([]byte, size)
 	rand.Read(sent)
 	require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
 	go c.Write(sent)

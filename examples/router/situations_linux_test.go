@@ -146,7 +146,7 @@ func TestTheProgramDrainsBeforeItEnds(t *testing.T) {
 				}
 			}
 			for _, c := range redirected {
-				c.transfer(t)
+				c.echo(t, 1)
 			}
 
 			require.Eventually(t, routers[tt.ends].HasEnded, waitLimit, 100*time.Millisecond)
