@@ -55,9 +55,10 @@ func (s *connSet) prune() {
 // list returns the open connections, and reports whether more may be about to be accepted.
 func (s *connSet) list() (open []acceptedConn, isAccepting bool) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.prune()
-	return slices.Clone(s.conns), s.accepting > 0
+	conns := slices.Clone(s.conns) // The rest takes longer, and a peer's stop must not hold up accept.
+	isAccepting = s.accepting > 0
+	s.mu.Unlock()
+	return slices.DeleteFunc(conns, acceptedConn.isClosed), isAccepting
 }
 
 // hasAcceptedAt reports whether the set has ever had a connection at a local port.

@@ -77,7 +77,8 @@ func TestListenWithoutARouter(t *testing.T) {
 	require.NoError(t, m.Shutdown(t.Context()))
 	_, err = m.Listen("web")
 	require.ErrorIs(t, err, net.ErrClosed)
-	require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+	require.Equal(t, 2, strings.Count(log.String(), "\n"), log.String())
+	require.Regexp(t, logtest.StopHeldUp+".* service=web", log.String())
 	require.Contains(t, log.String(), "this host serves all its own clients")
 }
 

@@ -179,6 +179,7 @@ func TestWrapEndsIdleConnections(t *testing.T) {
 		s.serveWrapped(respondAtOnce)
 		ask(t, s.dial(s.dialled), "GET", "")
 		ask(t, s.dial(s.dialled), "GET", "Upgrade: h2c\r\n")
+		ask(t, s.dial(s.dialled), "GET", "Upgrade: TLS/1.2\r\n")
 		fmt.Fprint(s.dial(s.dialled), "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00") // but no request
 		_, err := s.newHTTP2Client().Head("http://" + s.dialled)
 		require.NoError(t, err)

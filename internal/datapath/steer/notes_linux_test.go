@@ -165,7 +165,7 @@ func TestKernelTellsWhoBeginsAFlowWithoutTheEngine(t *testing.T) {
 				r.repeat(t, r.server, flow.Frontend, flow.Client, flowstate.SessionDatagrams)
 				return flow
 			}
-			const olderSession, newClient, upstream = 1000, 2000, 3000
+			const olderSession, newClient, tunnelledClient, upstream = 1000, 2000, 3000, 4000
 			sendTo(v4, olderSession)
 			sendTo(v6, olderSession)
 
@@ -178,7 +178,11 @@ func TestKernelTellsWhoBeginsAFlowWithoutTheEngine(t *testing.T) {
 			var clients []dpr.FlowKey
 			for _, a := range []addrs{v4, v6} {
 				r.repeat(t, r.client, at(a.client, newClient), at(a.own, 53), 1)
-				clients = append(clients, sendTo(a, newClient), sendTo(a, olderSession))
+				delivered := r.udp(at(a.client, tunnelledClient), at(a.own, 53), 0)
+				_, err := r.Write([]dpr.Packet{{Buf: delivered, Len: len(delivered)}})
+				require.NoError(t, err)
+				require.Eventually(t, func() bool { return r.received(r.server, delivered) }, timeout, tick)
+				clients = append(clients, sendTo(a, newClient), sendTo(a, tunnelledClient), sendTo(a, olderSession))
 				sendTo(a, upstream)
 			}
 			_, sessions, err := r.Answered()
