@@ -33,11 +33,12 @@ func (n *Node) shouldClose(inner dpr.FlowKey) bool {
 //
 // While [Node.ShouldClose] is true of a connection, its responses have "Connection: close" (RFC 9112, section 9.6), which
 // for HTTP/2 is a GOAWAY (RFC 9113, section 6.8). The client then dials again for its next request. If the last response
-// has been delivered, and no request follows for two seconds, the connection is idle, and the node closes it. A
-// request may cross that close, as it may cross that of an idle timeout.
+// has been delivered, and no request follows for a good two seconds, the connection is idle, and the node closes it.
+// A request may cross that close. That includes HTTP/2, since net/http cannot send a GOAWAY on one idle connection.
 //
 // A connection is never idle after a request with the header Upgrade or the method CONNECT, since its handler may have
-// hijacked it. The owner of such a connection, and a handler that streams without end, must end it themselves.
+// hijacked it. Offers of h2c and TLS do not count. The owner of such a connection, and a handler that streams without
+// end, must end it themselves.
 //
 // Wrap must be the outermost handler, and must see all requests at its ports, with the addresses of their sockets. A
 // connection at such a port that has brought it no request counts as idle after two seconds of silence. So does a
@@ -138,13 +139,17 @@ func (c *webConn) endRequest(mayHaveHijacked bool) {
 	c.requests.Add(-1) // This comes last, so that isIdle sees the rest.
 }
 
+// requestPause is how long Wrap waits for a further request. It is no round number, since each client that polls at this
+// interval would send just as its connection is closed.
+const requestPause = 2300 * time.Millisecond
+
 // isIdle reports whether Wrap knows that no client waits on a connection, and that none is about to use it. The next
 // request of a busy client could cross the connection's end, so such a client is left to "Connection: close".
 func (s *webConns) isIdle(inner dpr.FlowKey, traffic flowstate.Traffic) bool {
 	if !s.isInUse.Load() || traffic.IsSending {
 		return false
 	}
-	isSilent := traffic.Silence >= flowIdleLimit
+	isSilent := traffic.Silence >= requestPause
 	found, hasHadRequest := s.byTuple.Load(inner)
 	if !hasHadRequest {
 		// Browsers open connections in advance. Wrap does not know a port before the first request there.
@@ -160,5 +165,5 @@ func (s *webConns) isIdle(inner dpr.FlowKey, traffic flowstate.Traffic) bool {
 	if c.isHTTP1 && !isSilent {
 		return false
 	}
-	return time.Since(c.began)-time.Duration(c.lastEnd.Load()) >= flowIdleLimit
+	return time.Since(c.began)-time.Duration(c.lastEnd.Load()) >= requestPause
 }

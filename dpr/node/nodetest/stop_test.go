@@ -25,6 +25,8 @@ const (
 	promptly = 5 * time.Second
 	// longSilence is longer than that, and than any pause after which a connection might look idle.
 	longSilence = 6 * time.Second
+	// pollingPause is the pause of a distant client that polls every two seconds, as its server sees it.
+	pollingPause = 2150 * time.Millisecond
 )
 
 // A stop has two hosts, of which only host1 has a listener. So a client that dials host0 is redirected.
@@ -213,7 +215,7 @@ func TestWrapCutsNoRequest(t *testing.T) {
 		require.Equal(t, http.StatusOK, first.StatusCode)
 		require.False(t, first.Close, "it began before the server knew of the stop")
 
-		time.Sleep(1500 * time.Millisecond)
+		time.Sleep(pollingPause)
 		second := ask(t, client, "POST", "")
 		require.Equal(t, http.StatusOK, second.StatusCode)
 		require.True(t, second.Close)
@@ -221,7 +223,7 @@ func TestWrapCutsNoRequest(t *testing.T) {
 	})
 }
 
-// A client of HTTP/2 pauses between its requests, for less than two seconds.
+// A client of HTTP/2 pauses between its requests.
 func TestWrapLeavesBusyClientsToTheGoAway(t *testing.T) {
 	eachStop(t, func(t *testing.T, s *stop) {
 		clients := make(chan string, 1)
@@ -239,7 +241,7 @@ func TestWrapLeavesBusyClientsToTheGoAway(t *testing.T) {
 			_, err := client.Head("http://" + s.dialled)
 			require.NoError(t, err)
 			require.Equal(t, connection, <-clients)
-			time.Sleep(1500 * time.Millisecond)
+			time.Sleep(pollingPause)
 		}
 		require.Len(t, ended, 1, "the last response has ended the connection")
 		require.NoError(t, <-ended)
