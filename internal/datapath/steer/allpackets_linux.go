@@ -87,7 +87,8 @@ func (r *ruleset) writeAllOwn(t *table) {
 	t.addRule("own_udp", listBypassed.note())
 	t.addRule("own_udp", accept)
 	t.addRule("engines_udp", fresh, listArrived.note())
-	t.addRule("engines_udp", stale, listArrived.lacks(flow), listBypassed.note())
+	// The sessions that send before the first heartbeat are left to the engine, so that it can move them.
+	t.addRule("engines_udp", stale, alive, listArrived.lacks(flow), listBypassed.note())
 	for _, arrived := range listArrived.sets() {
 		t.addRule("engines_udp", stale, in(flow, arrived), listDelivered.lacks(flow), pause)
 	}

@@ -109,8 +109,9 @@ func TestLookupsDoNotCrowdOutSessionsOfABareEngine(t *testing.T) {
 		before, after    []string
 		noted, forgotten receiver
 	}{
-		"redirected":       {before: running, after: stalled, noted: engine, forgotten: stack},
-		"begun in a stall": {before: stalled, after: running, noted: stack, forgotten: engine},
+		"redirected":             {before: running, after: stalled, noted: engine, forgotten: stack},
+		"begun in a stall":       {before: stalled, after: running, noted: stack, forgotten: engine},
+		"older than the program": {after: running, noted: engine, forgotten: engine},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newTestbed(t, Config{AllPackets: true, MaxFlows: room})
