@@ -281,6 +281,21 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	require.Empty(t, left)
 }
 
+// The new programs see the host's datagrams before the engine can tell them anything.
+func TestInheritedSessionsAreKnownAtOnce(t *testing.T) {
+	r := newSerialRig(t)
+	r.config.Pin = lab.PinDir(t)
+	r.config.keepPinned = true
+	knowsAfterStart := func(lastPort uint16) bool {
+		r.config.Services = []dpr.Service{{Name: "ntp", Proto: dpr.UDP, Port: 123, PortEnd: lastPort, Addrs: []netip.Addr{r.host.Addr4()}}}
+		r.start()
+		return r.flows.Counters("", "ntp").KnowsSessions.Load() != 0
+	}
+	require.False(t, knowsAfterStart(124), "the first router")
+	require.True(t, knowsAfterStart(124))
+	require.False(t, knowsAfterStart(125), "a port is new")
+}
+
 // Each router pins its own maps. It keeps the links, so that no packet passes unseen.
 func TestRoutersInSuccession(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")

@@ -55,6 +55,26 @@ var ownDatagrams = situation{
 	},
 }
 
+// h1 has no clients when its router restarts, but keeps asking a server outside.
+var ownDatagramsAlone = situation{
+	name: "own-datagrams-alone", hosts: 2, noNAT: true,
+	arrange: func(s *site) { s.configureAll("services", withGame) },
+	play: func(s *site) {
+		h1 := s.host(1)
+		s.client.echoDatagrams(53)
+		s.keepHosts([]question{h1.askEcho(82, netip.AddrPortFrom(s.client.Addr4(), 53), 100)}, func() {
+			if s.control {
+				return
+			}
+			time.Sleep(time.Second) // for several datagrams
+			h1.stopRouter(unix.SIGTERM)
+			s.startRouters()
+			h1.drain("--wait", "--timeout", "20s")
+			require.NotContains(s.t, h1.mustCarom("flows"), ":53 ")
+		})
+	},
+}
+
 // h1's server streams to a client since before the routers, and the client rarely sends.
 var olderStream = situation{
 	name: "older-stream", hosts: 2, noNAT: true, manual: true,
