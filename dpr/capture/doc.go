@@ -20,7 +20,7 @@
 //
 // The rules remember 65,536 UDP sessions of each IP version, and as many flows that have not had three datagrams in quick
 // succession. During a stall, this host's own server may get the datagrams of further flows. A UDP flow that begins
-// during a stall stays here, except for its fragmented datagrams.
+// in the first 27 s of a stall stays here, even if the server fails. Only its fragmented datagrams reach the engine.
 //
 // Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
 package capture

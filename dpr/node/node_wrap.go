@@ -41,7 +41,7 @@ func (n *Node) shouldClose(inner dpr.FlowKey) bool {
 // end, must end it themselves.
 //
 // Wrap must be the outermost handler, and must see all requests at its ports, with the addresses of their sockets. A
-// connection at such a port that has brought it no request counts as idle after two seconds of silence. So does a
+// connection at such a port that has brought it no request counts as idle after as long a silence. So does a
 // connection of any service over which neither end has ever sent a byte. The handler of golang.org/x/net/http2/h2c is
 // really a server, and belongs outside of Wrap.
 func (n *Node) Wrap(next http.Handler) http.Handler {
