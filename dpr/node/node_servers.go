@@ -86,7 +86,7 @@ func (s *serverSet) endIdle() (areAllClosed bool) {
 	return len(open) == 0 && !isAccepting
 }
 
-// endIdleOrSpare returns the Spare for one call of Datapath.Abort before a deadline. Only a server knows that its
+// endIdleOrSpare returns the Spare for one call of the datapath's Abort before a deadline. Only a server knows that its
 // connection is idle, so the function spares all others. It ends an idle connection by itself if it can, since a close
 // is gentler than a reset.
 func (s *serverSet) endIdleOrSpare() datapath.Spare {

@@ -70,7 +70,7 @@ type webConns struct {
 	isInUse atomic.Bool // Wrap has been called
 	ports   sync.Map    // has each local port at which a request has come
 	byTuple sync.Map    // a *webConn for each inner tuple
-	// byClient has the latest *webConn for each Request.RemoteAddr. Parsing that would double the time of a request in Wrap.
+	// byClient has the latest *webConn for each http.Request.RemoteAddr. Parsing that would double Wrap's time.
 	byClient sync.Map
 }
 
