@@ -154,7 +154,8 @@ func (s *webConns) isIdle(inner dpr.FlowKey, traffic flowstate.Traffic) bool {
 	if !hasHadRequest {
 		// Browsers open connections in advance. Wrap does not know a port before the first request there.
 		_, isAtWrappedPort := s.ports.Load(inner.Frontend.Port())
-		return isSilent && (isAtWrappedPort || traffic.IsUnused)
+		awaitsFirstRequest := isAtWrappedPort || traffic.IsUnused
+		return isSilent && awaitsFirstRequest
 	}
 
 	c := found.(*webConn)

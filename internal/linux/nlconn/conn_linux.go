@@ -59,9 +59,11 @@ const (
 // the first error, after which it calls handle no more. It is for handle to check [Message.Err]. The body of a response
 // is valid until the next one. If a response is missing, the error wraps EAGAIN.
 func (c *Conn) Exchange(requests []Message, mode Mode, handle func(i int, m Message) error) error {
-	read, write := unix.Read, unix.Write
+	read := unix.Read
+	write := unix.Write
 	if mode == Lookup && c.hasModule {
-		read, write = quick.Read, quick.Write
+		read = quick.Read
+		write = quick.Write
 	}
 	firstSeq := c.Seq
 	if _, err := write(c.FD, c.encode(requests)); err != nil {
