@@ -97,9 +97,14 @@ func flowRecordOf(j *job) FlowRecord {
 	}
 }
 
-// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
+// isDirect reports whether a flow is meant for this host, so that no other host may serve it. Either its client means
+// this host, or the owner of its frontend may have chosen it.
 func (c *callState) isDirect(j *job) bool {
-	return c.meansOwner(j) && !slices.Contains(c.balancer.TakenOver, c.view.addrs[j.key.Addr])
+	frontend := c.view.addrs[j.key.Addr]
+	if slices.Contains(c.balancer.HandedBack, frontend) {
+		return true
+	}
+	return c.meansOwner(j) && !slices.Contains(c.balancer.TakenOver, frontend)
 }
 
 // meansOwner reports whether a flow's client means the very host whose address it has dialled, as a monitoring system

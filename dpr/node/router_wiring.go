@@ -55,7 +55,7 @@ type wiring struct {
 	routesValid  bool               // the routes need not be measured again
 	enginePeers  []dpr.Peer         // the peers as the engine has them
 	peersApplied bool               // the engine and the tunnel have the current peers and routes
-	peersChanged bool               // the engine has got new peers since the pickers were built
+	peersChanged bool               // the peers have changed so that the pickers must be rebuilt in this round
 	shared       map[netip.Addr]int // the frontends that peers have too, each with the MTU of their tunnels
 
 	applied datapath.State // the last state that the datapath has accepted
@@ -140,7 +140,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 	for i := range out.Peers {
 		p := &out.Peers[i]
-		for _, a := range p.Takeover.Addrs {
+		for _, a := range p.CapturedAddrs() {
 			for j := range services {
 				s := &services[j]
 				report := frontends.FindService(p.Member, s.Name)
@@ -179,7 +179,7 @@ func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]
 	add(s.frontendAddrs(), w.cfg.gracePeriod())
 	takeoverLimit := max(reports.DeadPeriods*w.cfg.Period, w.cfg.gracePeriod())
 	for i := range out.Peers {
-		add(out.Peers[i].Takeover.Addrs, takeoverLimit)
+		add(out.Peers[i].CapturedAddrs(), takeoverLimit)
 	}
 	return holds, released
 }

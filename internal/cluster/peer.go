@@ -53,6 +53,9 @@ type Peer struct {
 	SyncFailed bool
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
+	// HandedBack lists the addresses that this host has just given back to it, and whose packets may still come here.
+	// Known flows are forwarded as before. Any other flow may be one that the peer has redirected here.
+	HandedBack []netip.Addr
 	// Far says that it is at another site, by the last Input that has named it, here or in an earlier router.
 	Far bool
 	// NearUntil is until when probes have ruled that out. The machine only keeps it for later probes.
@@ -62,6 +65,9 @@ type Peer struct {
 	lastSeen, diedAt, retiredAt time.Time
 	lateAfter                   time.Duration
 }
+
+// CapturedAddrs returns the peer's addresses at which this host forwards flows.
+func (p *Peer) CapturedAddrs() []netip.Addr { return slices.Concat(p.Takeover.Addrs, p.HandedBack) }
 
 // A peer holds all evidence about one host.
 type peer struct {
@@ -270,6 +276,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		HasStandby: hasStandby,
 		SyncFailed: p.sync.failed,
 		Takeover:   p.takeover.Takeover,
+		HandedBack: m.listHandedBack(p),
 		Far:        p.far,
 		NearUntil:  p.nearUntil,
 		pinned:     p.pinned,

@@ -86,6 +86,9 @@ func (m *Machine) stepSync(in *Input) {
 	default:
 		m.out.Hold = owed
 	}
+	for _, p := range m.peers { // An owner that is back may know the flows that this host does not.
+		m.out.Hold = append(m.out.Hold, m.listHandedBack(p)...)
+	}
 }
 
 // pauseSyncs forgets the failures of syncs with a peer that cannot be synced with anyway.

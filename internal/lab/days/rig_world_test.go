@@ -96,6 +96,13 @@ func (w *world) fail(format string, args ...any) {
 
 // begin starts the hosts and then the clients, and returns once most of these have sessions.
 func (w *world) begin(d dice) {
+	w.startHosts(d)
+	w.addClients(d.fork())
+	time.Sleep(5 * time.Second)
+}
+
+// startHosts returns once all hosts have joined.
+func (w *world) startHosts(d dice) {
 	for _, h := range w.hosts {
 		h.boot()
 		h.startServer()
@@ -105,8 +112,6 @@ func (w *world) begin(d dice) {
 		d.sleep(0, 0.3)
 	}
 	time.Sleep(4 * time.Second)
-	w.addClients(d.fork())
-	time.Sleep(5 * time.Second)
 }
 
 // end ends the day, and all goroutines.
