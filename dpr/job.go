@@ -98,7 +98,7 @@ func flowRecordOf(j *job) FlowRecord {
 }
 
 // isDirect reports whether a flow is meant for this host, so that no other host may serve it. Either its client means
-// this host, or the owner of its frontend may have chosen it.
+// this host, or the owner of its frontend may have redirected the flow here.
 func (c *callState) isDirect(j *job) bool {
 	frontend := c.view.addrs[j.key.Addr]
 	if slices.Contains(c.balancer.HandedBack, frontend) {

@@ -136,7 +136,8 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	return peersErr
 }
 
-// withTakeovers adds the addresses that this host has taken over to the services that their owners offer there.
+// withTakeovers adds the addresses that this host has taken over, or has just handed back, to the services that their
+// owners offer there.
 func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 	for i := range out.Peers {
 		p := &out.Peers[i]

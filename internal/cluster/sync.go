@@ -86,7 +86,7 @@ func (m *Machine) stepSync(in *Input) {
 	default:
 		m.out.Hold = owed
 	}
-	for _, p := range m.peers { // An owner that is back may know the flows that this host does not.
+	for _, p := range m.peers { // Unknown connections may be the owner's, so they must not be reset.
 		m.out.Hold = append(m.out.Hold, m.listHandedBack(p)...)
 	}
 }
