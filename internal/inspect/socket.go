@@ -30,7 +30,8 @@ const (
 
 // NewServer returns a server for the API. Limit its listeners to MaxConns.
 func NewServer(h http.Handler) *http.Server {
-	return &http.Server{Handler: h, ReadHeaderTimeout: time.Second, IdleTimeout: IdleTimeout}
+	// On an overloaded host, a client may wait seconds for a processor before it sends its request.
+	return &http.Server{Handler: h, ReadHeaderTimeout: IdleTimeout, IdleTimeout: IdleTimeout}
 }
 
 // A socket serves the API under the name that fits the node's state.
