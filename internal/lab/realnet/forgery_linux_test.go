@@ -31,6 +31,11 @@ func TestForgedTunnelPackets(t *testing.T) {
 		from := netip.AddrPortFrom(w.client.Addr4(), 40000)
 		return dprtest.TCP(from, b.at(to), dprtest.Options{Flags: dprtest.SYN, Seq: 1})
 	}
+	// A host is up a moment before the datapath knows it, and until then its packets count as those of a stranger.
+	eventually(t, "the datapath knows the peer", func() bool {
+		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), wrongKey))
+		return dropped("bad-cookie")(a.node.Control().Status()) > 0
+	})
 	for _, c := range []struct {
 		name   string
 		key    string
