@@ -29,8 +29,8 @@ func (s *serviceState) grantLocalQuota() {
 func needsAllSYNs(v *choice.Constraints) bool {
 	hasDirectClients := v.PeersAreDirect || len(v.Direct) > 0
 	refusesDirectClients := hasDirectClients && len(v.TakenOver) > 0
-	mayBeProbes := len(v.HandedBack) > 0 // An Offload does not recognise the owner's probes at these frontends.
-	return needsTrials(v) || v.BindingTime() > 0 || v.LocalExcluded || refusesDirectClients || mayBeProbes
+	mayGetProbes := len(v.HandedBack) > 0 // An Offload does not recognise the owner's probes at these frontends.
+	return needsTrials(v) || v.BindingTime() > 0 || v.LocalExcluded || refusesDirectClients || mayGetProbes
 }
 
 // setLocalQuota lets the Offload leave the next n connections to this host.

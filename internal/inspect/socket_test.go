@@ -29,7 +29,7 @@ func (l chanListener) Close() error {
 
 func (chanListener) Addr() net.Addr { return new(net.UnixAddr) }
 
-// The router has a higher priority than the command that asks it, or a monitoring agent.
+// The router has a higher priority than its clients, so it can starve them.
 func TestStarvedClientGetsItsAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ln := make(chanListener)

@@ -27,6 +27,7 @@ var actions = []action{
 		time.Sleep(settleTime)
 		s.stopRouters(unix.SIGTERM)
 		// Bound clients wait only some seconds, and here all routers load their programs on the same processors.
+		// So they get priority.
 		for _, h := range s.hosts {
 			h.router = h.spawnRouter()
 			h.router.raisePriority()

@@ -32,10 +32,12 @@ func TestForgedTunnelPackets(t *testing.T) {
 		return dprtest.TCP(from, b.at(to), dprtest.Options{Flags: dprtest.SYN, Seq: 1})
 	}
 	// A host is up a moment before the datapath knows it, and until then its packets count as those of a stranger.
-	eventually(t, "the datapath knows the peer", func() bool {
+	for range polls(t, "the datapath knows the peer") {
 		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), wrongKey))
-		return dropped("bad-cookie")(a.node.Control().Status()) > 0
-	})
+		if dropped("bad-cookie")(a.node.Control().Status()) > 0 {
+			break
+		}
+	}
 	for _, c := range []struct {
 		name   string
 		key    string
