@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/lb"
 )
 
 // If the serving host is gone, the connection's next packet gets a reset, as in RFC 9293, section 3.10.7.1.
@@ -94,4 +95,48 @@ func TestDeadHostsResetsAreLimited(t *testing.T) {
 	require.Equal(t, map[dpr.Verdict]int{dpr.ToNetwork: 65, dpr.ToStack: flows - 65}, verdicts)
 	require.Equal(t, uint64(65), b.Stats().Resets)
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcpFrom(from(0), ack, 1001, 0)).Verdict)
+}
+
+// The client of a lost connection has dialled a peer from the same port, and this host serves that connection. So the
+// stack would take the lost one's segments for the other's.
+func TestLostConnectionIsResetBesideATranslatedOne(t *testing.T) {
+	for name, lose := range map[string]func(c *connection){
+		"unknown": func(*connection) {},
+		"its peer is gone, beyond the limit of resets": func(c *connection) {
+			require.NoError(c.t, c.SetPeers(append(natPeers(), dpr.Peer{Name: "h4"})))
+			hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h4", Weight: 1}}
+			require.NoError(c.t, c.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, nil, c.now))
+			c.choose("h4")
+			const others = 100
+			for n := range uint16(others + 1) {
+				from := netip.AddrPortFrom(c.outer.Client.Addr(), c.outer.Client.Port()+n)
+				require.Equal(c.t, dpr.ToPeer, c.fromNetwork(tcpFrom(from, syn, 6, 0)).Verdict)
+			}
+			require.NoError(c.t, c.SetPeers(natPeers()))
+			for n := range uint16(others) {
+				from := netip.AddrPortFrom(c.outer.Client.Addr(), c.outer.Client.Port()+1+n)
+				c.fromNetwork(tcpFrom(from, ack, 7, 0))
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachRoute(t, func(t *testing.T, translated *connection) {
+				translated.accept().exchange()
+				lost := translated.plan(direct, translated.outer.Client)
+				require.Equal(t, translated.inner, lost.outer)
+				lose(lost)
+
+				p := lost.inject(dprtest.TCP(lost.outer.Client, lost.outer.Frontend, dprtest.Options{Flags: ack, Seq: 7, Ack: 9}))
+				require.Equal(t, dpr.ToStack, p.Verdict)
+				lost.inner = endsIn(p)
+				require.NotEqual(t, translated.inner, lost.inner)
+				lost.reply(dprtest.Options{Flags: rst, Seq: 9})
+
+				translated.exchange()
+				require.Equal(t, 1, translated.load())
+				translated.close()
+				translated.requireEmpty(closedLinger)
+			})
+		})
+	}
 }

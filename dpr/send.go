@@ -217,15 +217,15 @@ func (s sender) refuse(p *Packet, h *header.Packet) {
 }
 
 // resetOrphan resets a connection whose peer is gone, so that its client connects again at once. The reset takes its
-// sequence number from the client's ACK, so the client accepts it. If the packet must get no reply, or the rate limit
-// is reached, it goes to the local stack, which does not know the connection either.
-func (s sender) resetOrphan(p *Packet, h *header.Packet) {
+// sequence number from the client's ACK, so the client accepts it. It fails, and gives the packet no verdict, if that must
+// get no reply or the rate limit is reached.
+func (s sender) resetOrphan(p *Packet, h *header.Packet) bool {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
-		p.Verdict = ToStack
-		return
+		return false
 	}
 	s.count[resetsSent]++
 	s.replyReset(p, h)
+	return true
 }
 
 // replyReset turns a segment into the reset with which a host replies if it does not know the connection (RFC 9293,

@@ -152,7 +152,7 @@ var differences = []difference{
 	{
 		"entries for stray segments",
 		"A segment of an unknown connection may need an entry, so that the stack's reset reaches the client. The engine makes one only if the " +
-			"address changes, which spares the kernel a claim. Until that reset, its entry also keeps a SYN here.",
+			"tuple changes, which spares the kernel a claim. Until that reset, its entry also keeps a SYN here.",
 		func(x *trial) bool {
 			known := map[tuple]bool{}
 			for _, b := range append(slices.Clone(x.before), x.in) {

@@ -108,12 +108,15 @@ func (k *kernel) receiveOwn(pkt []byte, h *header.Packet) {
 	src, dst := h.Source(), h.Destination()
 	isUDP := h.Proto == header.ProtoUDP
 	mayOpenFlow := isUDP || h.TCPFlags == header.SYN
+	collides := lasts(k.alive) && k.isClaimed(h.Proto, dst, src)
 
 	if lasts(k.fresh) {
-		if mayOpenFlow || h.TCPFlags&header.RST != 0 {
+		isMidstream := h.TCPFlags&(header.SYN|header.RST) == 0
+		isCaptured := mayOpenFlow || collides && isMidstream
+		if isCaptured || h.TCPFlags&header.RST != 0 {
 			k.copyToEngine(pkt)
 		}
-		if !mayOpenFlow {
+		if !isCaptured {
 			k.deliver(pkt)
 		}
 		return
@@ -123,7 +126,6 @@ func (k *kernel) receiveOwn(pkt []byte, h *header.Packet) {
 	if isUDP {
 		service = gameService
 	}
-	collides := lasts(k.alive) && k.isClaimed(h.Proto, dst, src)
 	isNew := mayOpenFlow && !lasts(k.served[dpr.FlowKey{Client: src, Frontend: dst}])
 	waitsForRouter := isNew && lasts(k.awaited) && slices.Contains(k.state.NeedRouter, service)
 	if !collides && !waitsForRouter {
