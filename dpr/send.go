@@ -217,8 +217,8 @@ func (s sender) refuse(p *Packet, h *header.Packet) {
 }
 
 // resetOrphan resets a connection whose peer is gone, so that its client connects again at once. The reset takes its
-// sequence number from the client's ACK, so the client accepts it. It fails, and gives the packet no verdict, if that must
-// get no reply or the rate limit is reached.
+// sequence number from the client's ACK, so the client accepts it. If the packet must get no reply, or the rate limit
+// is reached, resetOrphan fails and gives it no verdict.
 func (s sender) resetOrphan(p *Packet, h *header.Packet) bool {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
 		return false
