@@ -25,6 +25,7 @@ func (c Config) succeeding(old *Config) (Config, error) {
 	}
 	c.resolver = old.resolver
 	c.inspector = old.inspector
+	c.programCalls = old.programCalls
 	if c.Transport != nil && old.Transport != nil {
 		c.Transport = old.Transport
 	}

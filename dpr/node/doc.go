@@ -2,13 +2,14 @@
 // or redirects its packets to a peer with less load. A key and a service are enough:
 //
 //	n, err := node.Start(node.Config{Keys: []string{secret}, Services: []node.Service{{Name: "web", Port: 80}}})
-//	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
-//	go http.Serve(ln, n.Wrap(handler))
-//	...
-//	err = n.Shutdown(ctx)
+//	if err != nil {
+//		log.Fatal(err)
+//	}
+//	defer n.Close()
+//	// The server listens and stops as it did before.
 //
-// The [Node] runs the host's router in the background. Where none can run, as on a laptop, the listeners still work, and
-// the host serves alone. Servers that open their own sockets, in this program or in others, need no call of Listen.
+// The [Node] runs the host's router in the background. It works below the sockets, so the servers need no changes, and may
+// as well be other programs. Where no router can run, as on a laptop, the host serves alone.
 // The carom command inspects and drains any node, and package admin serves its metrics and its page. Package nodetest
 // runs a whole cluster in memory, for tests.
 //
@@ -38,7 +39,8 @@ package node
 
 // Where to start reading:
 //
-//   - A Node (node.go) owns the listeners, and node_supervise.go starts one router after the other for it.
+//   - A Node (node.go) is the API, and node_supervise.go starts one router after the other for it. router_close.go has
+//     a router's last work.
 //   - One loop (router_loop.go) feeds reports and events to the state machine of package cluster, which decides about
 //     peers and takeovers. router_wiring.go makes engine, datapath and tunnel match its output, and router_requests.go
 //     does the I/O that it requests.

@@ -24,11 +24,7 @@ func ExampleNode_Drain() {
 	defer t.end()
 	c := nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web", Port: 80, Policy: policy}}})
 	for i := range 2 {
-		ln, err := c.Node(i).Listen("web")
-		if err != nil {
-			log.Fatal(err)
-		}
-		go http.Serve(ln, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "host", i) }))
+		go http.Serve(c.Listen(i, 80), http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "host", i) }))
 	}
 	c.WaitReady()
 	client := &http.Client{Transport: &http.Transport{DialContext: c.Dial, DisableKeepAlives: true}}
@@ -95,13 +91,9 @@ func ExampleService_load() {
 	t := new(exampleT) // in a test, use its own t
 	defer t.end()
 	c := nodetest.New(t, 1, node.Config{Services: []node.Service{service}})
-	ln, err := c.Node(0).Listen("web")
-	if err != nil {
-		log.Fatal(err)
-	}
 	http2 := new(http.Protocols)
 	http2.SetUnencryptedHTTP2(true)
-	go (&http.Server{Handler: handler, Protocols: http2}).Serve(ln)
+	go (&http.Server{Handler: handler, Protocols: http2}).Serve(c.Listen(0, 80))
 	c.WaitReady()
 
 	client := &http.Client{Transport: &http.Transport{DialContext: c.Dial, Protocols: http2, MaxConnsPerHost: 1}}

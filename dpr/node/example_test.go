@@ -11,7 +11,6 @@ import (
 	"net/netip"
 	"os"
 	"os/signal"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
 )
@@ -28,10 +27,13 @@ func ExampleStart() {
 		log.Fatal(err)
 	}
 	defer n.Close()
-	ln, err := n.Listen("web")
+
+	// The server listens and stops as it would without a node.
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
 	}
+	defer ln.Close()
 	go http.Serve(ln, http.NotFoundHandler())
 
 	response, err := http.Get("http://" + ln.Addr().String())
@@ -61,42 +63,5 @@ func ExampleNode_Wait() {
 	}
 	if err := errors.Join(n.Wait(ctx), n.Close()); err != nil {
 		log.Fatal(err)
-	}
-}
-
-// A server with two services. It has inherited the socket of one, from systemd or from the process that it replaces.
-func ExampleNode_Adopt() {
-	m, err := node.Start(node.Config{
-		Addr:     netip.MustParseAddr("10.0.0.1"),
-		Services: []node.Service{{Name: "http", Port: 80}, {Name: "https", Port: 443}},
-		Peers:    []string{"10.0.0.2:6082"},
-		Keys:     []string{os.Getenv("CLUSTER_KEY")},
-	})
-	if err != nil {
-		log.Fatal(err)
-	}
-	defer m.Close()
-	plain, err := m.Listen("http")
-	if err != nil {
-		log.Fatal(err)
-	}
-	file := os.NewFile(3, "https")
-	inherited, err := net.FileListener(file)
-	if err != nil {
-		log.Fatal(err)
-	}
-	file.Close()
-	secure, err := m.Adopt("https", inherited)
-	if err != nil {
-		log.Fatal(err)
-	}
-	server := &http.Server{}
-	go server.Serve(plain)
-	go server.ServeTLS(secure, "cert.pem", "key.pem")
-
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	if err := m.WaitReady(ctx); err != nil {
-		log.Println("no peer yet:", err)
 	}
 }

@@ -226,7 +226,7 @@ func (h *fuzzedHost) Apply(s datapath.State) error {
 	return nil
 }
 
-func (h *fuzzedHost) Abort(list []netip.Addr, _ datapath.Spare) (int, error) {
+func (h *fuzzedHost) Abort(list []netip.Addr) (int, error) {
 	h.checkClaimable("end connections", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == fuzzedAddr && h.isStopping.Load() }))
 	return 0, nil
 }

@@ -2,19 +2,20 @@ package node_test
 
 import (
 	"context"
-	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"runtime"
-	"strconv"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -63,40 +64,24 @@ func TestStartRefusesMistakes(t *testing.T) {
 	}
 }
 
+// If no router can run, the program goes on, and one log line says why.
+func TestStartWithoutARouter(t *testing.T) {
+	log := logtest.New(t, "the host")
+	cfg := loopbackConfig()
+	cfg.Services[0].Port = 80
+	cfg.Logger = log.Logger()
+	n := startAlone(t, cfg)
+	require.Error(t, n.WaitReady(t.Context()))
+	require.NoError(t, n.Close())
+	require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+	require.Contains(t, log.String(), "this host serves all its own clients")
+}
+
 func TestAHostThatServesAloneTakesChanges(t *testing.T) {
 	cfg := loopbackConfig()
 	n := startAlone(t, cfg)
-	ln, err := n.Listen("web")
-	require.NoError(t, err)
-	require.True(t, ln.Addr().(*net.TCPAddr).IP.IsLoopback(), "a server on a laptop is not exposed")
-
-	first, second := freePort(t), freePort(t)
-	cfg.Services = append(cfg.Services,
-		node.Service{Name: "two", Port: first, MorePorts: []node.PortRange{{First: second}}}, node.Service{Name: "dns", Proto: dpr.UDP})
+	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP})
 	require.NoError(t, n.Reconfigure(cfg))
-	ln, err = n.Listen("two")
-	require.NoError(t, err)
-	at := func(port uint16) string { return "127.0.0.1:" + strconv.Itoa(int(port)) }
-	for _, port := range []uint16{first, second} {
-		client, err := net.Dial("tcp", at(port))
-		require.NoError(t, err)
-		requireServes(t, ln, client)
-	}
-	require.NoError(t, ln.Close())
-	_, err = ln.Accept()
-	require.ErrorIs(t, err, net.ErrClosed)
-
-	taken, err := net.Listen("tcp", at(second))
-	require.NoError(t, err, "all ports were closed")
-	_, err = n.Listen("two")
-	require.ErrorContains(t, err, at(second))
-	require.NoError(t, taken.Close())
-	_, err = n.Listen("two")
-	require.NoError(t, err, "the failure has left no port open")
-
-	socket, err := n.ListenPacket("dns")
-	require.NoError(t, err)
-	require.IsType(t, new(net.UDPConn), socket)
 	cfg.ID = "another"
 	require.ErrorContains(t, n.Reconfigure(cfg), "ID cannot change")
 }
@@ -112,22 +97,9 @@ func TestBadInputNeverPanics(t *testing.T) {
 		require.NoError(t, n.Wait(cancelled))
 		require.Error(t, n.Reconfigure(node.Config{}))
 		n.Drain(^node.Drain(0))
-		_, err := n.Listen("")
-		require.Error(t, err)
-		_, err = n.ListenPacket("")
-		require.Error(t, err)
-		for _, ln := range []net.Listener{nil, (*net.TCPListener)(nil), new(net.TCPListener)} {
-			_, err = n.Adopt("web", ln)
-			require.Error(t, err)
-		}
-		for _, conn := range []net.PacketConn{nil, (*net.UDPConn)(nil), new(net.UDPConn)} {
-			_, err = n.AdoptPacket("web", conn)
-			require.Error(t, err)
-		}
 	}
 	misuse()
 	for _, ctx := range []context.Context{nil, t.Context()} {
-		require.NoError(t, n.Shutdown(ctx))
 		require.NoError(t, n.Close())
 		require.NoError(t, n.Wait(ctx))
 	}
@@ -135,26 +107,24 @@ func TestBadInputNeverPanics(t *testing.T) {
 	require.ErrorIs(t, n.Status().Alone, net.ErrClosed)
 }
 
-// The server has all the connections that it will take, so Serve cannot hand over the next one.
-func TestServeEndsBehindAFullServer(t *testing.T) {
-	n := startAlone(t, loopbackConfig())
-	ln, err := n.Listen("web")
-	require.NoError(t, err)
-	started, closed, served := make(chan struct{}), make(chan struct{}), make(chan error)
-	go func() {
-		served <- n.Serve(ln, func(net.Listener) {
-			close(started)
-			<-closed
-		})
-	}()
-	client, err := net.Dial("tcp", ln.Addr().String())
-	require.NoError(t, err)
-	defer client.Close()
-	<-started
-	require.NoError(t, n.Close())
-	require.NoError(t, client.SetDeadline(time.Now().Add(time.Minute)))
-	_, err = client.Read(make([]byte, 1))
-	require.ErrorIs(t, err, io.EOF)
-	close(closed)
-	require.NoError(t, <-served)
+// A peer that is not running, or is blocked by a firewall, is logged soon after startup.
+func TestPeersWithoutReportsAreLogged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		log := logtest.New(t, "the host")
+		cfg, host := singleNodeParts()
+		cfg.Logger = log.Logger()
+		n, err := node.NewRouter(cfg, host)
+		require.NoError(t, err)
+		done := make(chan error)
+		ctx, cancel := context.WithCancel(t.Context())
+		go func() { done <- n.Run(ctx) }()
+		<-time.After(9 * time.Second)
+		early := log.String()
+		<-time.After(time.Minute)
+		late := log.String()
+		cancel()
+		require.NoError(t, <-done)
+		require.NotContains(t, early, "peers-unheard")
+		require.Equal(t, 1, strings.Count(late, `event=peers-unheard peers=[198.18.0.2] open="UDP port 6082, and UDP and TCP port 6080"`), late)
+	})
 }

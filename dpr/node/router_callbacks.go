@@ -29,7 +29,8 @@ const buildPause = 10 * time.Second
 type callbacks struct {
 	service string
 	log     *slog.Logger
-	memory  sync.Map // lb.Snapshot.Memory
+	watch   *callback.Watch // lets Node.Close give up on a stuck picker
+	memory  sync.Map        // lb.Snapshot.Memory
 	logged  once.Filter
 
 	builds, loads          callback.Guard
@@ -39,7 +40,7 @@ type callbacks struct {
 
 // callbacksOf returns those of a service, which last as long as the service does.
 func (r *router) callbacksOf(service string) *callbacks {
-	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger})
+	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger, watch: r.cfg.programCalls})
 	return c.(*callbacks)
 }
 
@@ -91,6 +92,7 @@ type watchedPicker struct {
 }
 
 func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	defer p.watch.Begin().End()
 	p.picksBegun.Add(1)
 	defer p.picksEnded.Add(1)
 	return p.picker.Pick(f, now)
@@ -98,6 +100,7 @@ func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 
 func (p *watchedPicker) LocalQuota() int {
 	if picker, hasQuota := p.picker.(lb.QuotaPicker); hasQuota {
+		defer p.watch.Begin().End()
 		return picker.LocalQuota()
 	}
 	return 0

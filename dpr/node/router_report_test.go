@@ -83,15 +83,14 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 	synctest.Wait()
 }
 
-// A listener that opens is no evidence that its server passes its check.
-func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
+// Until its first check, only a server that is not strict counts as healthy.
+func TestStrictServerAwaitsItsFirstCheck(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		for _, strict := range []bool{false, true} {
 			n.current.Load().Services[0].RefuseIfNoneHealthy = strict
+			n.monitor.SetServices(nil) // forgets the verdict
 			n.monitor.SetServices(n.current.Load().forChecks())
-			n.setClosed("web", true)
-			require.False(t, n.Status().Services["web"].Healthy)
-			n.setClosed("web", false)
+			require.NoError(t, n.publishSelf(n.current.Load()))
 			require.Equal(t, !strict, n.Status().Services["web"].Healthy)
 			require.Equal(t, !strict, n.table.Members(time.Now())[0].Services[0].Healthy)
 		}

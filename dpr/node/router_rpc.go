@@ -65,7 +65,11 @@ func (r *router) handleCalls(mux *http.ServeMux) {
 		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, r.cfg.inspector.PeerHandler()))
 	}
 	if r.cfg.Handler != nil {
-		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, r.cfg.Handler))
+		handler := http.StripPrefix(pathHandler, r.cfg.Handler)
+		mux.HandleFunc("POST "+pathHandler+"/", func(w http.ResponseWriter, request *http.Request) {
+			defer r.cfg.programCalls.Begin().End()
+			handler.ServeHTTP(w, request)
+		})
 	}
 }
 

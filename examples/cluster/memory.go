@@ -93,7 +93,7 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		}
 		c.Go(func(ctx context.Context) error { return serveDNS(ctx, n, conn, ln) })
 	}
-	ln, err := n.Listen(serviceName)
+	ln, err := h.ListenTCP(servicePort)
 	if err != nil {
 		return err
 	}

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"net"
 	"net/netip"
 	"time"
 
@@ -34,7 +33,7 @@ func addMemoryHost(c *inmem.Cluster, i int, how setup, films []film) error {
 		return err
 	}
 	c.Go(func(ctx context.Context) error {
-		return s.run(ctx, func(port uint16) (net.Listener, error) { return h.Listen(port) })
+		return s.run(ctx, h.ListenTCP)
 	})
 	return nil
 }

@@ -96,16 +96,17 @@ func (s *site) config(addr netip.Addr, key string) node.Config {
 func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, error)) error {
 	server := &http.Server{Handler: s, ConnState: s.countViewer}
 	defer server.Close()
-	states, err := listen(statePort)
-	if err != nil {
-		return err
+	ports := []uint16{statePort}
+	for v := range s.filmCount {
+		ports = append(ports, uint16(firstPort+v))
 	}
-	go server.Serve(states)
-	films, err := s.node.Listen(service)
-	if err != nil {
-		return err
+	for _, port := range ports {
+		ln, err := listen(port)
+		if err != nil {
+			return err
+		}
+		go server.Serve(ln)
 	}
-	go server.Serve(films)
 	tick := time.NewTicker(period)
 	defer tick.Stop()
 	for {

@@ -5,12 +5,13 @@
 //
 //	CAROM_KEY=... webserver
 //
-// When you stop it, it drains: new connections go to the peers, and it waits until its own
-// have ended, but at most half a minute.
+// On SIGTERM or SIGINT it stops as any server of net/http does: it closes its listener, and gives
+// its requests 15 s to finish. New connections go to the peers meanwhile.
 package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"net/http"
@@ -23,29 +24,39 @@ import (
 )
 
 func main() {
+	if err := run(); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func run() error {
+	stop := make(chan os.Signal, 1)
+	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
 	key := os.Getenv("CAROM_KEY")
 	if len(key) < 16 {
-		log.Fatal("CAROM_KEY is missing or too short: give all hosts the same result of: openssl rand -hex 32")
+		return errors.New("CAROM_KEY is missing or too short: give all hosts the same result of: openssl rand -hex 32")
 	}
+
 	n, err := node.Start(node.Config{Keys: []string{key}, Services: []node.Service{{Name: "web", Port: 80}}})
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
-	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
-	if err != nil {
-		n.Close()
-		log.Fatal(err)
-	}
+	defer n.Close()
+
+	// The server listens and stops as it would without carom.
 	name, _ := os.Hostname()
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
 	})
-	go http.Serve(ln, n.Wrap(handler)) // asks clients to reconnect before a host stops
-
-	stop := make(chan os.Signal, 1)
-	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
-	<-stop
+	server := &http.Server{Addr: ":80", Handler: handler}
+	failed := make(chan error, 1)
+	go func() { failed <- server.ListenAndServe() }()
+	select {
+	case err := <-failed:
+		return err
+	case <-stop:
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	n.Shutdown(ctx) // new connections go to the peers; open ones may finish
+	return server.Shutdown(ctx)
 }

@@ -6,11 +6,11 @@ import (
 	"bufio"
 	"errors"
 	"io"
-	"net"
 	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -29,11 +29,8 @@ const childVariable = "CAROM_WEBSERVER_CHILD"
 // plainChild, as that name, leaves the program on this host.
 const plainChild = "-"
 
-// noPinsVariable leaves the program no BPF file system. Its redirected connections then end with it, as in user space.
-const noPinsVariable = "CAROM_WEBSERVER_NO_PINS"
-
-// hide covers a folder with an empty one.
-func hide(folder string) error { return syscall.Mount("none", folder, "tmpfs", syscall.MS_RDONLY, "") }
+// pinsVariable names the folder that the program gets as /sys/fs/bpf.
+const pinsVariable = "CAROM_WEBSERVER_PINS"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(childVariable) == plainChild {
@@ -44,11 +41,7 @@ func TestMain(m *testing.M) {
 		if err := syscall.Sethostname([]byte(name)); err != nil { // in its own UTS namespace
 			panic(err)
 		}
-		mount := lab.MountBPF // and among its own mounts
-		if os.Getenv(noPinsVariable) != "" {
-			mount = hide
-		}
-		if err := mount("/sys/fs/bpf"); err != nil {
+		if err := syscall.Mount(os.Getenv(pinsVariable), "/sys/fs/bpf", "", syscall.MS_BIND, ""); err != nil { // and among its own mounts
 			panic(err)
 		}
 		main()
@@ -63,11 +56,12 @@ const (
 	poll      = 20 * time.Millisecond
 )
 
-// Two web servers share the requests that clients send to one of them. When one is stopped, no
-// request fails, and the other serves all of them.
+// Two web servers share the requests that clients send to one of them. When one has stopped, the
+// other serves all of them.
 func TestTwoServersShareRequests(t *testing.T) {
 	client, a, b := addHosts(t)
-	first, second := start(t, a, client), start(t, b, client)
+	pins := mountBPF(t)
+	first, second := start(t, a, pins), start(t, b, pins)
 	for _, h := range []*lab.Host{a, b} {
 		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, poll, "the program serves")
 	}
@@ -77,55 +71,82 @@ func TestTwoServersShareRequests(t *testing.T) {
 	require.Eventually(t, func() bool { return get(t, client, b, true) == "b" }, waitLimit, poll, "b serves")
 
 	require.NoError(t, second.Signal(syscall.SIGTERM))
-	for deadline := time.After(waitLimit); ; {
-		get(t, client, a, false)
-		select {
-		case <-second.Ended():
-			require.NoError(t, second.Wait())
-			require.Equal(t, "a", get(t, client, a, false))
-			require.NoError(t, first.Signal(syscall.SIGTERM))
-			require.NoError(t, first.Wait())
-			return
-		case <-deadline:
-			require.Fail(t, "b does not end")
-		default:
-		}
-	}
-}
-
-// When a host stops, its peer's server closes the connections that were dialled there. A reset would fail requests.
-func TestAStopEndsRedirectedConnectionsGracefully(t *testing.T) {
-	t.Setenv(noPinsVariable, "1")
-	logtest.Expect(t, "/sys/fs/bpf")
-	client, a, b := addHosts(t)
-	first := start(t, a, client)
-	start(t, b, client)
-	require.Eventually(t, func() bool { return listens(t, client, a) }, waitLimit, poll, "the program serves")
-
-	var redirected net.Conn
-	for deadline := time.Now().Add(waitLimit); redirected == nil; time.Sleep(poll) {
-		require.True(t, time.Now().Before(deadline), "a redirects nothing")
-		c, err := client.DialContext(t.Context(), "tcp", a.Addr4().String()+":80")
-		require.NoError(t, err)
-		t.Cleanup(func() { c.Close() })
-		require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
-		_, err = io.WriteString(c, "GET / HTTP/1.1\r\nHost: site\r\n\r\n")
-		require.NoError(t, err)
-		response, err := http.ReadResponse(bufio.NewReader(c), nil)
-		require.NoError(t, err)
-		body, err := io.ReadAll(response.Body)
-		require.NoError(t, errors.Join(err, response.Body.Close()))
-		if strings.HasSuffix(string(body), "b answers\n") {
-			redirected = c
-		}
-	}
-
+	require.NoError(t, second.Wait())
+	require.Equal(t, "a", get(t, client, a, false))
 	require.NoError(t, first.Signal(syscall.SIGTERM))
-	_, err := redirected.Read(make([]byte, 1))
-	require.Equal(t, io.EOF, err)
-	require.NoError(t, redirected.Close())
 	require.NoError(t, first.Wait())
 }
+
+// The programs are replaced one after the other, each while a request is in flight that a has redirected to b. No
+// request is lost, and no log has a warning. A program that cannot pin BPF's state works in user space.
+func TestRollingDeploy(t *testing.T) {
+	for name, canPin := range map[string]bool{"BPF": true, "user space": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			client, a, b := addHosts(t)
+			pins := t.TempDir()
+			if canPin {
+				pins = mountBPF(t)
+			}
+			entry := start(t, a, pins)
+			serving := start(t, b, pins)
+			require.Eventually(t, func() bool { return listens(t, client, a) }, waitLimit, poll, "the program serves")
+
+			finish := beginRedirectedRequest(t, client, a)
+			require.Equal(t, !canPin, strings.Contains(entry.log.String(), "INFO the BPF datapath cannot be used"))
+			require.NoError(t, entry.Signal(syscall.SIGTERM))
+			require.NoError(t, entry.Wait())
+			start(t, a, pins)
+			finish()
+
+			require.Eventually(t, func() bool { return listens(t, client, a) }, waitLimit, poll, "the next program serves")
+			finish = beginRedirectedRequest(t, client, a)
+			logged := len(serving.log.String())
+			require.NoError(t, serving.Signal(syscall.SIGTERM))
+			require.Eventually(t, func() bool {
+				return strings.Contains(serving.log.String()[logged:], "the server does not respond")
+			}, waitLimit, poll, "the stop lasts so long that the router notices it")
+			finish()
+			require.NoError(t, serving.Wait())
+			start(t, b, pins)
+			require.Eventually(t, func() bool { return get(t, client, a, true) == "b" }, waitLimit, poll, "a redirects again")
+		})
+	}
+}
+
+// beginRedirectedRequest sends b a request through the entry host, except for the body. finish sends that, and requires
+// the response.
+func beginRedirectedRequest(t *testing.T, client, entry *lab.Host) (finish func()) {
+	t.Helper()
+	for deadline := time.Now().Add(waitLimit); ; time.Sleep(poll) {
+		require.True(t, time.Now().Before(deadline), "nothing is redirected")
+		c, err := client.DialContext(t.Context(), "tcp", entry.Addr4().String()+":80")
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() }) // Open connections fill the entry host until it redirects some.
+		require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
+		responses := bufio.NewReader(c)
+		ask := func(request string) string {
+			_, err := io.WriteString(c, request)
+			require.NoError(t, err)
+			response, err := http.ReadResponse(responses, nil)
+			require.NoError(t, err)
+			body, err := io.ReadAll(response.Body)
+			require.NoError(t, errors.Join(err, response.Body.Close()))
+			return string(body)
+		}
+		const whole = "GET / HTTP/1.1\r\nHost: site\r\n\r\n"
+		if !strings.HasSuffix(ask(whole), "b answers\n") {
+			continue
+		}
+		// The server reads the second request as soon as it has answered the first.
+		ask(whole + "POST / HTTP/1.1\r\nHost: site\r\nContent-Length: 1\r\n\r\n")
+		get(t, client, entry, false) // That gives it some time.
+		return func() { require.Contains(t, ask("!"), "b answers") }
+	}
+}
+
+// mountBPF returns a new BPF file system.
+func mountBPF(t *testing.T) (folder string) { return filepath.Dir(lab.PinDir(t)) }
 
 func addHosts(t *testing.T) (client, a, b *lab.Host) {
 	l := lab.NewForTest(t)
@@ -134,19 +155,36 @@ func addHosts(t *testing.T) (client, a, b *lab.Host) {
 		require.NoError(t, err)
 		return h
 	}
-	return add("client", "10.0.0.101/24"), add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24")
+	client = add("client", "10.0.0.101/24")
+	a = add("a", "10.0.0.1/24")
+	b = add("b", "10.0.0.2/24")
+	for _, h := range []*lab.Host{a, b} {
+		require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), client.Addr4()))
+	}
+	return client, a, b
 }
 
-// start runs the program on a host until the test ends.
-func start(t *testing.T, h, gateway *lab.Host) *lab.Process {
-	t.Helper()
-	require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), gateway.Addr4()))
-	cmd := exec.Command("/proc/self/exe")
-	cmd.Env = append(os.Environ(), childVariable+"="+h.Name(), "CAROM_KEY=00112233445566778899aabbccddeeff")
-	cmd.Stderr = logtest.New(t, h.Name())
-	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
-	return h.SpawnForTest(t, cmd)
+// A program is one run of the web server.
+type program struct {
+	*lab.Process
+	log *logtest.Log
 }
+
+// start runs the program on a host until the test ends, with pins as its /sys/fs/bpf. A warning fails the test.
+func start(t *testing.T, h *lab.Host, pins string) program {
+	t.Helper()
+	log := logtest.New(t, h.Name())
+	cmd := exec.Command("/proc/self/exe")
+	cmd.Env = append(os.Environ(), childVariable+"="+h.Name(), pinsVariable+"="+pins, "CAROM_KEY=00112233445566778899aabbccddeeff")
+	cmd.Stderr = log
+	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
+	logtest.Expect(t, logtest.Late)
+	t.Cleanup(func() { logtest.Check(t, asTextHandler.Replace(log.String())) })
+	return program{h.SpawnForTest(t, cmd), log}
+}
+
+// asTextHandler writes the levels of slog's default logger as logtest expects them.
+var asTextHandler = strings.NewReplacer(" WARN ", " level=WARN ", " ERROR ", " level=ERROR ")
 
 func listens(t *testing.T, client, h *lab.Host) bool {
 	c, err := client.DialContext(t.Context(), "tcp", h.Addr4().String()+":80")

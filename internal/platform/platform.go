@@ -19,10 +19,6 @@ import (
 type Machine interface {
 	// OpenParts opens what one run of the router needs.
 	OpenParts(Config) (Parts, error)
-	// Listen opens a TCP port at all addresses of the machine. Its connections have the methods IsClosed, CloseRead and Traffic.
-	Listen(port uint16) (net.Listener, error)
-	// ListenPacket opens a UDP port.
-	ListenPacket(port uint16) (net.PacketConn, error)
 }
 
 // Config is what a Machine must know of a node's configuration, with its defaults.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"net"
 	"net/http"
 	"net/netip"
 	"os"
@@ -26,11 +27,11 @@ func ExampleWrap() {
 		log.Fatal(err)
 	}
 	defer n.Close()
-	ln, err := n.Listen("web")
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
 	}
-	server := &http.Server{Handler: n.Wrap(balanced)}
+	server := &http.Server{Handler: balanced}
 	go server.Serve(ln)
 	defer server.Close()
 

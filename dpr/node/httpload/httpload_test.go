@@ -2,6 +2,7 @@ package httpload_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -26,7 +27,8 @@ import (
 // A site is two hosts in memory. Their servers hold each request for a second, and answer with their number.
 type site struct {
 	*nodetest.Cluster
-	t *testing.T
+	t       *testing.T
+	servers []*http.Server
 }
 
 func onlyHTTP2() *http.Protocols {
@@ -37,7 +39,7 @@ func onlyHTTP2() *http.Protocols {
 
 func newSite(t *testing.T, persistence time.Duration, wrap func(*node.Service, http.Handler) http.Handler) site {
 	web := node.Service{Name: "web", Port: 80, Persistence: persistence}
-	s := site{nodetest.New(t, 2, node.Config{Services: []node.Service{web}}), t}
+	s := site{Cluster: nodetest.New(t, 2, node.Config{Services: []node.Service{web}}), t: t}
 	for i := range 2 {
 		var handler http.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			time.Sleep(time.Second)
@@ -49,10 +51,9 @@ func newSite(t *testing.T, persistence time.Duration, wrap func(*node.Service, h
 			handler = wrap(&cfg.Services[0], handler)
 			require.NoError(t, s.Node(i).Reconfigure(cfg))
 		}
-		ln, err := s.Node(i).Listen("web")
-		require.NoError(t, err)
-		server := &http.Server{Handler: s.Node(i).Wrap(handler), Protocols: onlyHTTP2()}
-		go server.Serve(ln)
+		server := &http.Server{Handler: handler, Protocols: onlyHTTP2()}
+		go server.Serve(s.Listen(i, 80))
+		s.servers = append(s.servers, server)
 		t.Cleanup(func() { server.Close() })
 	}
 	s.WaitReady()
@@ -130,7 +131,7 @@ func TestLastingConnectionsMove(t *testing.T) {
 	}
 }
 
-// Both wrappers set the same header then.
+// The host that serves a redirected client stops its server gracefully, and then its node.
 func TestStopFailsNoRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, 0, httpload.Wrap)
@@ -138,7 +139,7 @@ func TestStopFailsNoRequest(t *testing.T) {
 		stopped := make(chan error, 1)
 		byPeer, dials := s.post(s.NewClient(), func() {
 			s.Node(0).Drain(0)
-			go func() { stopped <- s.Node(1).Shutdown(t.Context()) }()
+			go func() { stopped <- errors.Join(s.servers[1].Shutdown(t.Context()), s.Node(1).Close()) }()
 		})
 		require.Positive(t, byPeer)
 		require.Greater(t, dials, int64(1))

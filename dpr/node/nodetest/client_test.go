@@ -26,9 +26,9 @@ func eachFamily(t *testing.T, service node.Service, test func(*testing.T, *nodet
 			c := nodetest.New(t, 3, node.Config{Addr: addr, Services: []node.Service{service}})
 			for i := range 3 {
 				if service.Proto == dpr.UDP {
-					serveDatagrams(t, c.Node(i), service.Name)
+					serveDatagrams(c, i, service.Port)
 				} else {
-					serve(t, c.Node(i), service.Name)
+					serve(t, c, i, service.Port)
 				}
 			}
 			c.WaitReady()
@@ -37,10 +37,9 @@ func eachFamily(t *testing.T, service node.Service, test func(*testing.T, *nodet
 	}
 }
 
-func serveDatagrams(t *testing.T, n *node.Node, service string) {
-	socket, err := n.ListenPacket(service)
-	require.NoError(t, err)
-	id := []byte(n.Status().ID)
+func serveDatagrams(c *nodetest.Cluster, host int, port uint16) {
+	socket := c.ListenPacket(host, port)
+	id := []byte(c.Config(host).ID)
 	go func() {
 		for {
 			_, from, err := socket.ReadFrom(make([]byte, 64))

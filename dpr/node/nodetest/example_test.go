@@ -14,11 +14,7 @@ func Example() {
 	var t *testing.T // the test's parameter
 	c := nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
 	for i := range 2 {
-		ln, err := c.Node(i).Listen("web")
-		if err != nil {
-			t.Fatal(err)
-		}
-		go http.Serve(ln, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Server", fmt.Sprint(i)) }))
+		go http.Serve(c.Listen(i, 80), http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Server", fmt.Sprint(i)) }))
 	}
 	c.WaitReady()
 	c.Node(0).Drain(node.StopServing)

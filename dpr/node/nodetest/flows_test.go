@@ -20,13 +20,11 @@ func TestFlows(t *testing.T) {
 	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
 		runInBubble(t, proto.String(), func(t *testing.T) {
 			c := nodetest.New(t, 3, node.Config{Services: []node.Service{{Name: "s", Proto: proto, Port: 80}}})
-			var err error
 			if proto == dpr.TCP {
-				_, err = c.Node(1).Listen("s")
+				c.Listen(1, 80)
 			} else {
-				_, err = c.Node(1).ListenPacket("s")
+				c.ListenPacket(1, 80)
 			}
-			require.NoError(t, err)
 			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
 			time.Sleep(5 * time.Second) // the other hosts notice that they have no server
 			conn, err := c.Dial(t.Context(), proto.String(), "host0:80")

@@ -40,8 +40,7 @@ func newCollectors(t *testing.T, answerAfter time.Duration) *collectors {
 }
 
 func (c *collectors) collect(host int) {
-	conn, err := c.Node(host).ListenPacket("logs")
-	require.NoError(c.t, err)
+	conn := c.ListenPacket(host, 514)
 	c.sockets[host] = conn
 	go func() {
 		for {

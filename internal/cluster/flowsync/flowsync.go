@@ -28,8 +28,7 @@ const (
 	// PathReconcile asks a host to query the caller about its flows now, since the caller's router is about to
 	// stop; [Syncer.Reconcile] does that.
 	PathReconcile = "/reconcile"
-	// PathEnd asks a host to end the connections that it serves for the caller, whose router stops. The request is an
-	// [EndRequest].
+	// PathEnd asks a host to reset the connections that it serves for the caller, whose router stops and leaves no state.
 	PathEnd = "/end"
 	// PathRelease asks a host that drains for the UDP flows that it has never answered; [Syncer.Release] responds.
 	PathRelease = "/release"

@@ -47,8 +47,8 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 				Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.NewChecked(t, "b").Logger(),
 			})
 			require.NoError(t, err)
-			serveName(t, a.node)
-			serveName(t, b)
+			serveName(t, hosts[0], "a")
+			serveName(t, hosts[1], "b")
 
 			sockets := map[string]string{"a": a.initial.Socket, "b": filepath.Join(t.TempDir(), "s")} // a host in memory has no socket of its own
 			ln, err := net.Listen("unix", sockets["b"])
@@ -98,10 +98,9 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 }
 
 // serveName runs a server that sends its host's ID, and keeps each connection until its client ends it.
-func serveName(t *testing.T, n *node.Node) {
-	ln, err := n.Listen("web")
+func serveName(t *testing.T, h *inmem.Host, id string) {
+	ln, err := h.ListenTCP(80)
 	require.NoError(t, err)
-	id := n.Status().ID
 	go func() {
 		for conn, err := ln.Accept(); err == nil; conn, err = ln.Accept() {
 			go func() {

@@ -108,6 +108,8 @@ type machine struct {
 	peerDown       atomic.Bool       // the peer does not respond
 	programCalls   atomic.Int32      // counts the command's calls to the peer
 	socketState    atomic.Uint32     // a flowstate.SocketState, of all connections
+	hasReset       atomic.Bool       // the router has reset connections
+	isUserspace    bool              // connections survive the router, unless pin is off
 
 	mu      sync.Mutex
 	capture datapath.Stats
@@ -127,14 +129,12 @@ func newMachine() *machine {
 // open is an opener.
 func (m *machine) open(cfg node.Config) (*node.Node, error) { return node.StartOn(m, cfg) }
 
-func (m *machine) Listen(uint16) (net.Listener, error)         { return nil, errors.ErrUnsupported }
-func (m *machine) ListenPacket(uint16) (net.PacketConn, error) { return nil, errors.ErrUnsupported }
-
 func (m *machine) OpenParts(platform.Config) (platform.Parts, error) {
 	host := platform.Parts{
 		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
 	}
 	host.Datapath, host.Network = m, m
+	host.IsUserspace = m.isUserspace
 	return host, nil
 }
 
@@ -147,9 +147,13 @@ func (m *machine) SocketStates(_ []dpr.FlowKey, states []flowstate.SocketState) 
 	return nil
 }
 
-func (m *machine) Abort(lost []netip.Addr, _ datapath.Spare) (int, error) { return len(lost), nil }
-func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix                 { p, _ := a.Prefix(24); return p }
-func (m *machine) IsIsolated(context.Context) bool                        { return false }
+func (m *machine) Abort(lost []netip.Addr) (int, error) {
+	m.hasReset.Store(true)
+	return len(lost), nil
+}
+
+func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix { p, _ := a.Prefix(24); return p }
+func (m *machine) IsIsolated(context.Context) bool        { return false }
 
 func (m *machine) Stats() (datapath.Stats, error) {
 	m.mu.Lock()

@@ -8,67 +8,103 @@ import (
 	"os"
 	"os/exec"
 	"os/user"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"syscall"
 
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/config"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
 )
 
-// checkUnitHasAccess returns an error if the user of the installed systemd unit cannot read a file that the router
-// needs, or cannot run one of its programs. Root, who runs the check, can do both. In doubt it finds nothing wrong.
-func checkUnitHasAccess(ctx context.Context, s *config.Settings) error {
+// A unit is the installed carom.service. Root runs the check, and may do more than the unit's user. In doubt the methods
+// find nothing wrong, and so they do for a nil unit.
+type unit struct {
+	user       string
+	credential *syscall.Credential
+	prepares   string // the commands of ExecStartPre
+}
+
+// findUnit returns the unit that would run a router with the settings. It is nil if there is none, if it names no user,
+// or if this process is not root's.
+func findUnit(ctx context.Context, s *config.Settings) *unit {
+	belongsToOtherRouter := s.File() != config.DefaultFile && s.Socket != config.DefaultSocket // Otherwise it may be a draft.
+	if os.Geteuid() != 0 || belongsToOtherRouter {
+		return nil
+	}
+	out, _ := exec.CommandContext(ctx, "systemctl", "show", "--property=User,Group,SupplementaryGroups,ExecStartPre", "carom.service").Output()
+	properties := make(map[string]string)
+	for line := range strings.Lines(string(out)) {
+		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+		properties[key] += value // Each command has a line of its own.
+	}
+	who, err := user.Lookup(properties["User"])
+	if err != nil {
+		return nil
+	}
+	memberships, _ := who.GroupIds()
+	credential := &syscall.Credential{Uid: parseID(who.Uid), Gid: groupID(cmp.Or(properties["Group"], who.Gid))}
+	for _, group := range slices.Concat(memberships, strings.Fields(properties["SupplementaryGroups"])) {
+		credential.Groups = append(credential.Groups, groupID(group))
+	}
+	return &unit{user: who.Username, credential: credential, prepares: properties["ExecStartPre"]}
+}
+
+// isDenied reports whether the unit's user lacks an access to a file, given as a flag of the program test.
+func (u *unit) isDenied(ctx context.Context, access, file string) bool {
+	test := exec.CommandContext(ctx, "test", access, file) // So the kernel decides, also by folders and ACLs.
+	test.SysProcAttr = &syscall.SysProcAttr{Credential: u.credential}
+	failure, hasRun := errors.AsType[*exec.ExitError](test.Run())
+	return hasRun && failure.Exited()
+}
+
+// checkAccess returns an error if the unit's user cannot read a file that the router needs, or cannot run one of its
+// programs.
+func (u *unit) checkAccess(ctx context.Context, s *config.Settings) error {
+	if u == nil {
+		return nil
+	}
 	files := s.KeyFiles()
-	switch {
-	case os.Geteuid() != 0:
-		return nil
-	case s.File() == config.DefaultFile:
+	if s.File() == config.DefaultFile {
 		files = append(files, s.File())
-	case s.Socket != config.DefaultSocket: // The file is no draft of the unit's, but belongs to another router.
-		return nil
-	}
-	name, credential := findUnitUser(ctx)
-	if credential == nil {
-		return nil
-	}
-	isDenied := func(access, file string) bool {
-		test := exec.CommandContext(ctx, "test", access, file) // So the kernel decides, also by folders and ACLs.
-		test.SysProcAttr = &syscall.SysProcAttr{Credential: credential}
-		failure, hasRun := errors.AsType[*exec.ExitError](test.Run())
-		return hasRun && failure.Exited()
 	}
 	for _, file := range files {
-		if isDenied("-r", file) {
-			return fmt.Errorf("carom.service runs as the user %s, who cannot read %s: run \"chown %[1]s %[2]s\", and let that user enter its folder", name, file)
+		if u.isDenied(ctx, "-r", file) {
+			return fmt.Errorf("carom.service runs as the user %s, who cannot read %s: run \"chown %[1]s %[2]s\", and let that user enter its folder", u.user, file)
 		}
 	}
 	for _, file := range s.Programs() {
-		if isDenied("-x", file) {
-			return fmt.Errorf("carom.service runs as the user %s, who cannot run %s: run \"chmod a+rx %[2]s\", and let that user enter its folder", name, file)
+		if u.isDenied(ctx, "-x", file) {
+			return fmt.Errorf("carom.service runs as the user %s, who cannot run %s: run \"chmod a+rx %[2]s\", and let that user enter its folder", u.user, file)
 		}
 	}
 	return nil
 }
 
-// findUnitUser returns as whom carom.service runs. The credential is nil if there is no such unit, or if it names no user.
-func findUnitUser(ctx context.Context) (name string, _ *syscall.Credential) {
-	out, _ := exec.CommandContext(ctx, "systemctl", "show", "--property=User,Group,SupplementaryGroups", "carom.service").Output()
-	unit := make(map[string]string)
-	for line := range strings.Lines(string(out)) {
-		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
-		unit[key] = value
+// checkPin returns an error if root could pin BPF's state, and the unit's user cannot.
+func (u *unit) checkPin(ctx context.Context, s *config.Settings) error {
+	wantsPins := !s.NoPin && s.Datapath != node.Userspace
+	if u == nil || !wantsPins || u.createsFolderFor(s.Pin) {
+		return nil
 	}
-	who, err := user.Lookup(unit["User"])
-	if err != nil {
-		return "", nil
+	folder, err := bpf.FindPinRoot(s.Pin)
+	if err != nil || !u.isDenied(ctx, "-w", folder) {
+		return nil // The node's own check reports err.
 	}
-	memberships, _ := who.GroupIds()
-	credential := &syscall.Credential{Uid: parseID(who.Uid), Gid: groupID(cmp.Or(unit["Group"], who.Gid))}
-	for _, group := range slices.Concat(memberships, strings.Fields(unit["SupplementaryGroups"])) {
-		credential.Groups = append(credential.Groups, groupID(group))
-	}
-	return who.Username, credential
+	return fmt.Errorf("carom.service runs as the user %s, who cannot write to %s: let the unit's ExecStartPre make %s for that user",
+		u.user, folder, s.Pin)
+}
+
+// createsFolderFor reports whether the unit prepares a folder, or one above it, before each start. The package's unit does
+// that for the default folder of the pins.
+func (u *unit) createsFolderFor(pin string) bool {
+	words := strings.FieldsFunc(u.prepares, func(r rune) bool { return strings.ContainsRune(" ;'\"", r) })
+	return slices.ContainsFunc(words, func(folder string) bool {
+		isFileSystem := folder == filepath.Dir(bpf.DefaultPin) // The unit only opens that for passing through.
+		return filepath.IsAbs(folder) && !isFileSystem && strings.HasPrefix(filepath.Clean(pin)+"/", filepath.Clean(folder)+"/")
+	})
 }
 
 // groupID returns the ID of a group, given its name or its number.

@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -102,7 +101,7 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 			return errors.Join(r.Close(), r.host.Do(func() error { return Remove(r.config.Pin) }))
 		},
 		"Abort": func(r *rig) error {
-			_, err := r.Abort([]netip.Addr{peer, r.host.Addr4()}, datapath.SpareNone)
+			_, err := r.Abort([]netip.Addr{peer, r.host.Addr4()})
 			return err
 		},
 	} {
@@ -114,7 +113,7 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 			}
 			r.start()
 			r.connect(peer.Next())
-			_, err := r.Abort([]netip.Addr{peer.Next()}, datapath.SpareNone)
+			_, err := r.Abort([]netip.Addr{peer.Next()})
 			skip.Missing(t, wrap(err, "needs CONFIG_INET_DIAG_DESTROY"))
 			translated, direct := r.connect(peer), r.connect(r.host.Addr4())
 			require.NoError(t, end(r))

@@ -3,7 +3,6 @@ package userspace
 import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
@@ -26,7 +25,7 @@ func Remove() error {
 		for _, c := range served {
 			translated[c] = true
 		}
-		_, err := sockets.Abort(func(c dpr.FlowKey, _ flowstate.Traffic) bool { return translated[c] })
+		_, err := sockets.Abort(func(c dpr.FlowKey) bool { return translated[c] })
 		return err
 	})
 	return steer.Remove()

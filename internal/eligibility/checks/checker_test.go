@@ -200,7 +200,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 		}
 		c.Run(ctx)
 		require.True(t, ended, "Run waits for a check that heeds its context")
-		require.Regexp(t, `^.*WARN.*service=www err=refused\n.*INFO.*service=www\n$`, log.String())
+		require.Regexp(t, `^.*INFO.*service=www err=refused\n.*INFO.*service=www\n$`, log.String())
 
 		ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -285,11 +285,11 @@ func TestSingleTimeoutIsReported(t *testing.T) {
 	require.Equal(t, []Health{{Healthy: true}, {Healthy: true, Slow: true}, {Healthy: true}}, r.reports)
 }
 
-// With the greater Rise, the server still counts as unhealthy when its time to start is over.
-func TestServerThatStartsJustAfterItsRouterIsLoggedOnce(t *testing.T) {
+// With the greater Rise, the server counts as unhealthy for longer.
+func TestServerThatStartsJustAfterItsRouterCausesNoWarning(t *testing.T) {
 	for _, rise := range []int{1, 5} {
 		r := runChecks(t, target{Schedule: health.Schedule{Rise: rise}}, io.EOF, nil)
-		require.Regexp(t, `^.*server responds.*\n$`, r.log.String(), rise)
+		require.Regexp(t, `^.*INFO.*does not respond.*\n.*INFO.*server responds.*\n$`, r.log.String(), rise)
 	}
 }
 

@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -146,6 +148,16 @@ func TestRouterThatFellBehindIsNoted(t *testing.T) {
 		examineHost(&f, &status.Status{LastBehind: at})
 		require.Equal(t, isNoted, slices.ContainsFunc(f.list, func(f Finding) bool { return f.What == "keeping up" }), at)
 	}
+}
+
+func TestWhyNotBPFIsNoted(t *testing.T) {
+	examine := func(why string) string {
+		f := &findings{host: "a"}
+		examineHost(f, &status.Status{Datapath: "userspace", WhyNotBPF: why})
+		return fmt.Sprint(f.list)
+	}
+	require.NotContains(t, examine(""), datapath.BPFUnusable)
+	require.Contains(t, examine("it lacks CAP_BPF"), "note "+datapath.BPFUnusable+": it lacks CAP_BPF")
 }
 
 func TestSummarize(t *testing.T) {

@@ -143,6 +143,8 @@ func newEvent(r *slog.Record) Event {
 const (
 	// Refused is the event of a refused report.
 	Refused = "report-refused"
+	// NoBPF is the event of a router that has chosen user space by itself.
+	NoBPF = "bpf-unusable"
 	// WeakConfig is the event of a warning about the configuration file. It may say where a key can be read.
 	WeakConfig = "configuration-weak"
 )

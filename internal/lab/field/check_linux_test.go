@@ -20,7 +20,7 @@ import (
 func TestCheckAgreesWithRun(t *testing.T) { onBoth(t, testCheckAgreesWithRun) }
 
 func testCheckAgreesWithRun(t *testing.T, datapath string) {
-	logtest.Expect(t, "cannot be used")
+	logtest.Expect(t, "pin cannot be used")
 	var ingressQdisc, sharedBlock string
 	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
@@ -32,6 +32,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 		arrange func(*host)
 		refusal string // a regular expression; empty if the router runs
 		warning string // what both must say although it runs
+		note    string // why the router chooses user space, which both must say without a warning
 	}{
 		{name: "plain", arrange: func(*host) {}},
 		{
@@ -67,7 +68,15 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 		{
 			name: "auto-without-BPF", only: userspace,
 			arrange: func(h *host) { h.config["datapath"] = "auto" },
-			warning: "lacks CAP_BPF, CAP_PERFMON",
+			note:    "lacks CAP_BPF, CAP_PERFMON",
+		},
+		{
+			name: "auto-without-pin", only: bpf,
+			arrange: func(h *host) {
+				h.config["datapath"] = "auto"
+				h.config["pin"] = filepath.Join(h.dir, "pins")
+			},
+			note: "is in no BPF file system",
 		},
 		{
 			name: "no-CAP_PERFMON", only: bpf,
@@ -142,7 +151,15 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 			r := h.spawnRouter()
 			require.Equal(t, row.refusal == "", r.awaitStart(t), "whether the router runs")
 			require.Equal(t, row.refusal == "", status == 0, "whether check says so:\n%s", checked)
+			if row.note != "" {
+				require.Regexp(t, `(?m)^note: `+bpfUnusable+`.*`+row.note, checked)
+				require.NotContains(t, checked, "pin cannot be used")
+				h.router = r
+				h.requireNoteOnBPF(row.note)
+				return
+			}
 			if row.refusal == "" {
+				require.NotContains(t, checked, bpfUnusable)
 				require.Contains(t, checked, row.warning)
 				require.Contains(t, r.Output(), row.warning)
 				return

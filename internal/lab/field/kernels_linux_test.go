@@ -112,7 +112,6 @@ func killUnderLoad(s *site) {
 // Hosts have their addresses on WireGuard's interfaces, by which clients arrive, too. These have no Ethernet
 // headers, so routers fall back to user space although they may use BPF. WireGuard forbids foreign sources.
 func TestGuestWireGuard(t *testing.T) {
-	logtest.Expect(t, "has no Ethernet headers")
 	skip.Without(t, "wg")
 	situation{
 		name: "wireguard", hosts: 2, noNAT: true,
@@ -128,7 +127,7 @@ func TestGuestWireGuard(t *testing.T) {
 			}
 		},
 		play: func(s *site) {
-			s.host(1).requireOneWarning("the BPF datapath cannot be used", "wg0")
+			s.host(1).requireOneLine(bpfUnusable, "level=INFO", "wg0")
 			s.host(1).awaitLine("status", "Paths between hosts", "by tunnel-and-back")
 			s.dialMany(s.host(1), 8, s.hold)
 			s.dialMany(s.host(2), 8, s.hold)

@@ -6,12 +6,15 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -128,12 +131,17 @@ func (d *debian) files() (all []string) {
 	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.describeLinksAndRules())
 }
 
-// The test installs the Debian package, configures it with three lines, upgrades it while a hundred connections
-// are open, and removes it. CAROM_DEBIAN is a folder with a minimal Debian with systemd, root, and two versions
-// of the package, 1.deb and 2.deb.
+// CAROM_DEBIAN is a folder with a minimal Debian with systemd, root, and two versions of the package, 1.deb and 2.deb.
 func TestPackage(t *testing.T) {
 	lab.Require(t)
 	folder := skip.Unset(t, "CAROM_DEBIAN", ".ci/run -all makes the packages, and runs this test")
+	t.Run("command", func(t *testing.T) { testPackagedCommand(t, folder) })
+	t.Run("embedder", func(t *testing.T) { testUnitOfEmbedder(t, filepath.Join(folder, "root")) })
+}
+
+// testPackagedCommand installs the Debian package, configures it with three lines, upgrades it while a hundred
+// connections are open, and removes it.
+func testPackagedCommand(t *testing.T, folder string) {
 	logtest.Expect(t, logtest.Outage) // the router is killed, and purged with open connections
 	s := newLAN(t, "a", "b")
 	s.useDefaultTables()
@@ -147,9 +155,14 @@ func TestPackage(t *testing.T) {
 	d.install(filepath.Join(folder, "1.deb"))
 	require.Empty(t, d.do("sh", "-c", "systemd-analyze verify --man=no /lib/systemd/system/carom*.service"))
 	require.NoError(t, os.WriteFile(filepath.Join(d.root, "etc/carom/carom.yaml"),
-		fmt.Appendf(nil, "datapath: bpf\naddr: %v\nservices: [{name: web, port: 80}]\nkeys: %s\n", d.Addr4(), b.config["keys"]), 0o644))
+		fmt.Appendf(nil, "addr: %v\nservices: [{name: web, port: 80}]\nkeys: %s\n", d.Addr4(), b.config["keys"]), 0o644))
+	require.NotContains(t, d.do("carom", "check"), bpfUnusable, "the unit will make the folder for the pins")
+	s.tryUnwritablePin(d)
+
 	d.do("systemctl", "start", "carom-guard", "carom")
 	d.awaitPeers(1)
+	require.Equal(t, bpf, d.readDatapath())
+	require.NotContains(t, d.do("carom", "check"), bpfUnusable)
 	d.awaitMetric(`carom_peer_path_ok{peer="b",service="web"}`, 1)
 	d.do("systemctl", "reload", "carom")
 	d.awaitMetric(`carom_config_reloads_total{result="success"}`, 2)
@@ -166,10 +179,10 @@ func TestPackage(t *testing.T) {
 	d.do("sed", "-i", "/^unknown:/d", "/etc/carom/carom.yaml")
 
 	// So does one with which the new router would end the connections.
-	d.do("sed", "-i", "s/^datapath: bpf/datapath: userspace/", "/etc/carom/carom.yaml")
+	d.do("sh", "-c", "echo 'datapath: userspace' >>/etc/carom/carom.yaml")
 	d.install(filepath.Join(folder, "1.deb"))
 	require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"))
-	d.do("sed", "-i", "s/^datapath: userspace/datapath: bpf/", "/etc/carom/carom.yaml")
+	d.do("sed", "-i", "/^datapath:/d", "/etc/carom/carom.yaml")
 
 	upgraded := make(chan struct{})
 	asked := make(chan error)
@@ -194,6 +207,76 @@ func TestPackage(t *testing.T) {
 
 	d.do("dpkg", "--purge", "carom")
 	require.Equal(t, before, d.files())
+}
+
+// readDatapath returns the datapath of the running router.
+func (d *debian) readDatapath() string {
+	d.t.Helper()
+	cluster, err := d.fetchCluster()
+	require.NoError(d.t, err)
+	own := slices.IndexFunc(cluster.Hosts, func(h inspect.Host) bool { return h.ID != "b" })
+	return cluster.Hosts[own].Datapath
+}
+
+// tryUnwritablePin runs the service for a while with a folder for pins that only root can write. Its router then works
+// in user space. A check by root must foresee that, or it would warn that a restart changes the datapath.
+func (s *site) tryUnwritablePin(d *debian) {
+	const note = `(?m)^note: ` + bpfUnusable + `.*the user carom, who cannot write to /sys/fs/bpf`
+	d.do("sh", "-c", "echo 'pin: /sys/fs/bpf/other' >>/etc/carom/carom.yaml")
+	require.Regexp(s.t, note, d.do("carom", "check"))
+	d.do("systemctl", "start", "carom")
+	d.awaitPeers(1)
+	require.Equal(s.t, userspace, d.readDatapath())
+	d.awaitMetric(`carom_peer_path_ok{peer="b",service="web"}`, 1)
+	require.Positive(s.t, s.countRedirects(d.host, 20, s.hold))
+
+	checked := d.do("carom", "check")
+	require.Regexp(s.t, note, checked)
+	require.NotContains(s.t, checked, "another datapath")
+
+	s.closeHeld(func(*connection) bool { return true })
+	d.do("systemctl", "stop", "carom")
+	d.do("sed", "-i", "/^pin:/d", "/etc/carom/carom.yaml")
+}
+
+// testUnitOfEmbedder runs examples/webserver as its own user, with the lines that the guide gives for its unit.
+func testUnitOfEmbedder(t *testing.T, root string) {
+	guide, err := os.ReadFile("../../../docs/EMBEDDING.md")
+	require.NoError(t, err)
+	block := regexp.MustCompile("(?s)```ini\n(.*?)```").FindSubmatch(guide)
+	require.NotNil(t, block)
+	program := filepath.Join(root, "usr/local/bin/webserver")
+	out, err := exec.Command("go", "build", "-o", program, "../../../examples/webserver").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	defer os.Remove(program)
+
+	s := newLAN(t, "b")
+	b := s.host(1)
+	b.config["services"] = "[{name: web, port: 80}]"
+	delete(b.config, "period")
+	b.startRouter()
+	bare, err := s.lab.AddHostWithPorts("a", port(lab.LAN, "10.2.0.2/24")) // The hosts of newLAN have a server already.
+	require.NoError(t, err)
+	a := newHost(machine{bare, t}, 2)
+	a.shell("ip route add default via 10.2.0.101")
+	d := a.boot(root)
+	d.do("sh", "-c", "echo a >/proc/sys/kernel/hostname")
+	d.do("useradd", "--system", "webserver")
+	defer d.do("userdel", "webserver")
+	unit := string(block[1]) + "ExecStart=/usr/local/bin/webserver\nEnvironment=CAROM_KEY=00112233445566778899aabbccddeeff\n"
+	d.do("sh", "-c", `printf %s "$0" >/run/systemd/system/webserver.service`, unit)
+
+	d.do("systemctl", "start", "webserver")
+	b.awaitOutput("status", `(?m)^a +up +\S+ +bpf `)
+	require.Equal(t, "webserver\n", d.do("sh", "-c", "stat --format=%U /proc/$(systemctl show --property=MainPID --value webserver)"))
+	b.awaitOutput("status", `Paths between hosts: 2 by`)
+	b.drain("a")
+	redirected := s.dialUntilServedBy(a, "b")
+	d.do("systemctl", "stop", "webserver")
+	require.NoError(t, redirected.exchange(), "only pinned BPF forwards without a program")
+	log := d.do("journalctl", "--unit=webserver")
+	require.Contains(t, log, "the datapath stays")
+	require.NotContains(t, log, "cannot be used")
 }
 
 // exchangeUntil uses all connections again and again, the last time after ended.

@@ -115,7 +115,7 @@ func TestRedisWithSentinel(t *testing.T) {
 	lab.Require(t)
 	skip.Without(t, "redis-server")
 	t.Parallel()
-	situation{name: "replica-restarts", warns: []string{logtest.ServerDown}, manual: true, play: restartReplica}.run(t)
+	situation{name: "replica-restarts", manual: true, play: restartReplica}.run(t)
 }
 
 func restartReplica(s *site) {

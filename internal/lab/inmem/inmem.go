@@ -42,7 +42,7 @@ type Host struct {
 	addr     netip.Addr
 	endpoint *dprtest.Endpoint
 	captured atomic.Pointer[[]dpr.Service] // by its router
-	accepted sync.Map                      // the open connections of the node's listeners, by their ends
+	sockets  sync.Map                      // has the sockets of its servers as keys
 }
 
 // AddHost adds a host. wrap, unless it is nil, may replace the host's network card.
@@ -62,6 +62,11 @@ func (c *Cluster) AddHost(name string, addr netip.Prefix, wrap func(dpr.Device) 
 		return nil, err
 	}
 	c.stacks.run(h.Run)
+	c.Go(func(ctx context.Context) error {
+		<-ctx.Done()
+		h.CloseSockets()
+		return nil
+	})
 	return h, nil
 }
 

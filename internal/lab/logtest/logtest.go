@@ -28,8 +28,6 @@ const (
 	Hazards = "a firewall that is reloaded|seems to shape traffic"
 	// ServerDown matches the warning about a server that a test stops, or never starts.
 	ServerDown = "the server does not respond"
-	// StopHeldUp matches the warning of a Shutdown that reaches its deadline.
-	StopHeldUp = "have held up the stop"
 )
 
 var (

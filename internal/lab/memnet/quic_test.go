@@ -13,12 +13,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
-	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
-
-// A datagram that begins with this byte gets no answer.
-const ignored = 0xff
 
 // replyWith answers datagrams with a name, until the socket is closed.
 func replyWith(socket net.PacketConn, name string) {
@@ -27,9 +23,7 @@ func replyWith(socket net.PacketConn, name string) {
 		if err != nil {
 			return
 		}
-		if b[0] != ignored {
-			_, _ = socket.WriteTo([]byte(name), from)
-		}
+		_, _ = socket.WriteTo([]byte(name), from)
 	}
 }
 
@@ -41,20 +35,17 @@ type udpPair struct {
 }
 
 func newUDPPair(t *testing.T, service node.Service) *udpPair {
-	logtest.Expect(t, logtest.ServerDown)
 	service.Name = "udp"
 	service.Port = 443
-	// This check always passes, so only the node can tell that a socket is closed.
-	service.Check = func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
 	p := &udpPair{Cluster: nodetest.New(t, 2, node.Config{Services: []node.Service{service}})}
-	var err error
 	for i := range 2 {
-		p.socket, err = p.Node(i).ListenPacket("udp")
-		require.NoError(t, err)
+		p.socket = p.ListenPacket(i, service.Port)
 		go replyWith(p.socket, p.Node(i).Status().ID)
 	}
 	p.WaitReady()
+	time.Sleep(2 * time.Second) // Each router's check sees the socket.
 	p.Node(0).Drain(node.StopServing)
+	var err error
 	p.flow, err = p.Dial(t.Context(), "udp", "host0:443")
 	require.NoError(t, err)
 	require.Equal(t, "host1", p.ask())
@@ -82,88 +73,45 @@ func (p *udpPair) askFor(d time.Duration) map[string]int {
 	return answers
 }
 
-func (p *udpPair) shutDown(deadline time.Duration) <-chan error {
-	stopped := make(chan error, 1)
-	go func() {
-		ctx, cancel := context.WithTimeout(context.Background(), deadline)
-		defer cancel()
-		stopped <- p.Node(1).Shutdown(ctx)
-	}()
-	return stopped
-}
-
-// No peer knows a QUIC connection, so Shutdown leaves its flow where it is. The flow moves once its socket is closed,
-// whoever closes it, since its client may open the next connection from the same port.
-func TestShutdownKeepsQUICFlows(t *testing.T) {
-	const deadline = 20 * time.Second
-	for name, test := range map[string]struct {
-		end  func(*udpPair)
-		want error
-	}{
-		"the server closes its socket": {end: func(p *udpPair) { p.socket.Close() }},
-		"the client falls silent":      {end: func(*udpPair) {}},
-		"the deadline passes":          {end: func(p *udpPair) { p.askFor(deadline - 5*time.Second) }, want: context.DeadlineExceeded},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				p := newUDPPair(t, node.Service{QUIC: true})
-				stopped := p.shutDown(deadline)
-				require.Equal(t, map[string]int{"host1": 50}, p.askFor(5*time.Second))
-				require.Empty(t, stopped)
-
-				test.end(p)
-				require.ErrorIs(t, <-stopped, test.want)
-				time.Sleep(time.Second)
-				require.Equal(t, "host0", p.ask())
-			})
-		})
+// Nothing tells a UDP client that its server has gone, so Close tells the peers. But a restart of the command, beside a
+// server that goes on, must move no session.
+func TestCloseMovesTheFlowsOfEndingServers(t *testing.T) {
+	passes := func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
+	services := map[string]node.Service{
+		"UDP":                 {Proto: dpr.UDP},
+		"QUIC":                {QUIC: true},
+		"a check that passes": {Proto: dpr.UDP, Check: passes},
 	}
-	t.Run("control: plain UDP moves at once", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			p := newUDPPair(t, node.Service{Proto: dpr.UDP})
-			stopped := p.shutDown(deadline)
-			require.NotContains(t, p.askFor(time.Second), "")
-			require.Equal(t, "host0", p.ask())
-			require.NoError(t, <-stopped)
-		})
-	})
-}
-
-// A flow that was not redirected does not need the router, but it needs the socket that Shutdown closes.
-func TestShutdownWaitsForOwnQUICClients(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := newUDPPair(t, node.Service{QUIC: true})
-		p.Node(1).Drain(node.StopRedirecting)
-		var err error
-		p.flow, err = p.Dial(t.Context(), "udp", "host1:443")
-		require.NoError(t, err)
-		require.Equal(t, "host1", p.ask())
-
-		stopped := p.shutDown(time.Minute)
-		require.Equal(t, map[string]int{"host1": 100}, p.askFor(10*time.Second))
-		require.NoError(t, <-stopped)
-	})
-}
-
-// Datagrams that the server ignores are no connections, and must not hold up its host.
-func TestShutdownIgnoresUnansweredQUICFlows(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := newUDPPair(t, node.Service{QUIC: true})
-		p.Node(1).Drain(node.StopRedirecting)
-		junk, err := p.Dial(t.Context(), "udp", "host1:443")
-		require.NoError(t, err)
-		sendFor := func(d time.Duration) {
-			for range d / (100 * time.Millisecond) {
-				_, _ = junk.Write([]byte{ignored})
-				time.Sleep(100 * time.Millisecond)
-			}
+	for name, tt := range map[string]struct{ isStandalone, closesSocket, moves bool }{
+		"an embedder closes its socket": {closesSocket: true, moves: true},
+		"an embedder leaves it open":    {moves: true},
+		"the command's server has gone": {isStandalone: true, closesSocket: true, moves: true},
+		"the command's server goes on":  {isStandalone: true},
+	} {
+		for kind, service := range services {
+			t.Run(name+", "+kind, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					p := newUDPPair(t, service)
+					if tt.isStandalone {
+						p.Node(1).Control().SetStandalone()
+					}
+					if tt.closesSocket {
+						require.NoError(t, p.socket.Close())
+					}
+					require.NoError(t, p.Node(1).Close())
+					time.Sleep(200 * time.Millisecond)
+					if tt.moves {
+						require.Equal(t, map[string]int{"host0": 10}, p.askFor(time.Second))
+						return
+					}
+					require.NotContains(t, p.askFor(time.Second), "host0")
+					p.Restart(1)
+					p.WaitReady()
+					require.Equal(t, "host1", p.ask())
+				})
+			})
 		}
-		sendFor(time.Second)
-
-		stopped := p.shutDown(10 * time.Second)
-		sendFor(11 * time.Second)
-		require.NoError(t, <-stopped)
-	})
+	}
 }
 
 func TestClosingASocketMovesItsFlows(t *testing.T) {
@@ -174,7 +122,7 @@ func TestClosingASocketMovesItsFlows(t *testing.T) {
 				p.Node(1).Drain(node.StopServing)
 				require.Equal(t, map[string]int{"host1": 50}, p.askFor(5*time.Second), "a drain moves no answered flow")
 				require.NoError(t, p.socket.Close())
-				time.Sleep(500 * time.Millisecond)
+				time.Sleep(1500 * time.Millisecond) // The router looks for the socket once a second.
 				require.Equal(t, "host0", p.ask())
 			})
 		})

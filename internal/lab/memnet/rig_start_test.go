@@ -20,18 +20,20 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// A prepared machine has its parts open already. Its servers open their own sockets.
-type prepared struct {
-	platform.Machine
-	parts platform.Parts
-}
+// A prepared machine has its parts open already.
+type prepared struct{ parts platform.Parts }
 
 func (m prepared) OpenParts(platform.Config) (platform.Parts, error) { return m.parts, nil }
 
 // startOn starts a node on the parts, as the command starts its own.
 func startOn(cfg node.Config, parts platform.Parts) (*node.Node, error) {
 	cfg.RequireRouter = true
-	return node.StartOn(prepared{parts: parts}, cfg)
+	n, err := node.StartOn(prepared{parts: parts}, cfg)
+	if err != nil {
+		return nil, err
+	}
+	n.Control().SetStandalone()
+	return n, nil
 }
 
 // keep returns a function that closes the node when ctx is done.

@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// One of a program's functions stops returning. The log must name it, no calls may pile up, and Shutdown must return.
+// One of a program's functions stops returning. The log must name it, no calls may pile up, and Close must return.
 func TestStuckCallbacks(t *testing.T) {
 	for name, tt := range map[string]struct {
 		use  func(s *node.Service, hang func())
@@ -75,12 +75,16 @@ func TestStuckCallbacks(t *testing.T) {
 
 			var calls atomic.Int32
 			released := make(chan struct{})
-			defer close(released)
+			defer func() {
+				close(released)
+				eventually(t, "the router ends", func() bool { return !a.hasRouter() })
+			}()
 			tt.use(&cfg.Services[0], func() {
 				calls.Add(1)
 				<-released
 			})
-			a.open(t, cfg)
+			n := callOn(t, a, func() (*node.Node, error) { return startRequired(cfg) })
+			defer n.Close()
 			eventually(t, tt.logs, func() bool {
 				c, err := w.client.DialContext(t.Context(), "tcp", a.at(port).String())
 				require.NoError(t, err, "the host serves its own clients")
@@ -88,11 +92,10 @@ func TestStuckCallbacks(t *testing.T) {
 				return strings.Contains(log.String(), tt.logs)
 			})
 
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			defer cancel()
-			err := a.node.Shutdown(ctx)
-			if name == "Pick" {
+			if err := n.Close(); name == "Pick" {
 				require.ErrorContains(t, err, "abandoned")
+			} else {
+				require.NoError(t, err)
 			}
 			require.EqualValues(t, 1, calls.Load())
 		})

@@ -38,7 +38,7 @@ func TestSecondRouterIsRefused(t *testing.T) {
 }
 
 // The one log line names all missing capabilities, so that nobody has to find them by trial and error.
-func TestListenNamesMissingCapabilities(t *testing.T) {
+func TestStartNamesMissingCapabilities(t *testing.T) {
 	t.Parallel()
 	a := newWorld(t, false, "a").hosts["a"]
 	for _, c := range []struct {

@@ -45,7 +45,7 @@ func TestPortIsTaken(t *testing.T) {
 			log := logtest.New(t, "a")
 			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			m := a.join(t, cfg)
-			a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return m.Listen(service) }))
+			a.serve(t, port)
 			alone := mustDial(t, w.client, a.at(port))
 			eventually(t, "the log names the port", func() bool { return strings.Contains(log.String(), tt.named) })
 			err = m.WaitReady(withTimeout(t, period))

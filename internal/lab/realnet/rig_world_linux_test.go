@@ -214,11 +214,11 @@ func (h *host) loggerFor(t *testing.T, cfg node.Config) *slog.Logger {
 	return logtest.NewChecked(t, h.Name()).Logger()
 }
 
-// open runs a node in this process.
+// open runs a node in this process. It stands for the command, so its end is not that of the servers.
 func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Helper()
 	if len(h.servers) == 0 {
-		logtest.Expect(t, logtest.ServerDown)
+		logtest.Expect(t, logtest.ServerDown) // after half a minute
 	}
 	cfg.RequireRouter = true
 	cfg.Logger = h.loggerFor(t, cfg)
@@ -227,6 +227,7 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 		return err
 	}))
 	n := h.node
+	n.Control().SetStandalone()
 	var to dprtest.SendTo
 	if len(cfg.Services) > 0 {
 		to, _ = cfg.Services[0].Policy.(dprtest.SendTo)
@@ -428,6 +429,7 @@ func (r role) run() error {
 	if err != nil {
 		return err
 	}
+	n.Control().SetStandalone()
 	done := make(chan error, 1)
 	go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
 	tick := time.NewTicker(poll)

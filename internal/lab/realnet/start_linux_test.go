@@ -3,7 +3,6 @@ package realnet
 import (
 	"context"
 	"log/slog"
-	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -16,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
-// Hosts find their addresses and each other, and no warning precedes the first Listen.
+// Hosts find their addresses and each other, and a server that starts after its node causes no warning.
 func TestAKeyAndAServiceAreEnough(t *testing.T) {
 	logtest.Expect(t, "are not shared")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
@@ -40,8 +39,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			n := h.join(t, cfg)
 			eventually(t, "a check has found no server", func() bool { return !n.Status().Services[service].Healthy })
-			h.serveOn(t, callOn(t, h, func() (net.Listener, error) { return n.Listen(service) }))
-			require.True(t, n.Status().Services[service].Healthy, "it does not wait for the next check")
+			h.serve(t, port)
 			nodes = append(nodes, n)
 		}
 		require.NoError(t, nodes[0].WaitReady(withTimeout(t, limit)))
@@ -54,7 +52,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 }
 
 func TestARouterStartsOnceTheHostHasAnAddress(t *testing.T) {
-	logtest.Expect(t, "no peer is known in that family", logtest.ServerDown)
+	logtest.Expect(t, "no peer is known in that family")
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]

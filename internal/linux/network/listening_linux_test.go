@@ -2,6 +2,7 @@ package network
 
 import (
 	"net"
+	"os"
 	"os/exec"
 	"testing"
 
@@ -64,4 +65,35 @@ func TestListenersInWideRanges(t *testing.T) {
 			require.Less(t, int(allocations), int(row.ports[1]-row.ports[0]), "the rules are followed for each port")
 		})
 	}
+}
+
+// A UDP server ends with this process only if no other process has a socket on its port.
+func TestListenersOfOtherProcesses(t *testing.T) {
+	h := addBareHost(t, lab.NewForTest(t), "h", "192.0.2.1/24")
+	host := h.open(t, "192.0.2.1")
+	addrs := ips("192.0.2.1")
+	ports := [2]uint16{53, 53}
+	requireListeners := func(wantAny, wantOther bool, when string) {
+		hasAny, err := host.HasListener(dpr.UDP, addrs, ports)
+		require.NoError(t, err)
+		require.Equal(t, wantAny, hasAny, when)
+		hasOther, err := host.HasOtherListener(dpr.UDP, addrs, ports)
+		require.NoError(t, err)
+		require.Equal(t, wantOther, hasOther, when)
+	}
+	requireListeners(false, false, "without a socket")
+
+	socket, err := h.ListenPacket("udp", ":53")
+	require.NoError(t, err)
+	defer socket.Close()
+	requireListeners(true, false, "with a socket of this process")
+
+	file, err := socket.(*net.UDPConn).File()
+	require.NoError(t, err)
+	heir := exec.Command("sleep", "600")
+	heir.ExtraFiles = []*os.File{file}
+	h.SpawnForTest(t, heir)
+	require.NoError(t, file.Close())
+	require.NoError(t, socket.Close())
+	requireListeners(true, true, "with a socket of another process")
 }

@@ -68,7 +68,7 @@ func TestWideRangeNeedsNoMoreRequests(t *testing.T) {
 	for network, protocol := range map[string]uint8{"tcp": unix.IPPROTO_TCP, "udp": unix.IPPROTO_UDP} {
 		first := uint16(unusedPort(t, network))
 		before := s.conn.Seq
-		_, err := s.HasListenerIn(protocol, []Range{{netip.IPv6Loopback(), first, first}, {netip.IPv6Loopback(), 1, 65535}})
+		_, err := s.HasListenerIn(protocol, []Range{{netip.IPv6Loopback(), first, first}, {netip.IPv6Loopback(), 1, 65535}}, nil)
 		require.NoError(t, err)
 		require.LessOrEqual(t, int(s.conn.Seq-before), 4, "for each family, one for the first port and one for the rest")
 	}

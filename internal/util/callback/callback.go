@@ -4,6 +4,7 @@ package callback
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"sync/atomic"
 	"time"
 
@@ -59,7 +60,11 @@ func await(ctx context.Context, returned <-chan struct{}, limit time.Duration) (
 	case <-returned:
 		return true
 	case <-ctx.Done():
+		return awaitWithin(returned, limit)
 	}
+}
+
+func awaitWithin(returned <-chan struct{}, limit time.Duration) (hasReturned bool) {
 	for range steps {
 		select {
 		case <-returned:
@@ -68,4 +73,62 @@ func await(ctx context.Context, returned <-chan struct{}, limit time.Duration) (
 		}
 	}
 	return false
+}
+
+// A Watch notices a stuck call that cannot be given up, because its caller holds a lock or is on the packets' path.
+// The zero Watch is ready. Several goroutines may call Begin at once.
+type Watch struct {
+	latest atomic.Pointer[Calls] // the calls that have begun since Await last looked
+}
+
+// Calls counts the running calls that have begun in one span of time.
+type Calls struct{ running atomic.Int64 }
+
+// Begin notes a call of the program. Write "defer w.Begin().End()" before it.
+func (w *Watch) Begin() *Calls {
+	calls := w.latest.Load()
+	if calls == nil {
+		w.latest.CompareAndSwap(nil, new(Calls))
+		calls = w.latest.Load()
+	}
+	calls.running.Add(1)
+	return calls
+}
+
+// End notes that a call has returned.
+func (c *Calls) End() { c.running.Add(-1) }
+
+// Await waits until done is closed, however long that takes. It returns ErrStuck instead if one call of the program
+// lasts for longer than limit, and does so within twice that time. Only one goroutine at a time may call it.
+func (w *Watch) Await(done <-chan struct{}, limit time.Duration) error {
+	for {
+		earlier := w.latest.Swap(new(Calls))
+		if awaitWithin(done, limit) {
+			return nil
+		}
+		if earlier != nil && earlier.running.Load() > 0 {
+			return ErrStuck
+		}
+	}
+}
+
+// Logger returns a logger that writes to another, and whose calls are watched.
+func (w *Watch) Logger(to *slog.Logger) *slog.Logger { return slog.New(logHandler{to.Handler(), w}) }
+
+type logHandler struct {
+	slog.Handler
+	watch *Watch
+}
+
+func (h logHandler) Handle(ctx context.Context, r slog.Record) error {
+	defer h.watch.Begin().End()
+	return h.Handler.Handle(ctx, r)
+}
+
+func (h logHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return logHandler{h.Handler.WithAttrs(attrs), h.watch}
+}
+
+func (h logHandler) WithGroup(name string) slog.Handler {
+	return logHandler{h.Handler.WithGroup(name), h.watch}
 }

@@ -19,12 +19,6 @@ func (h *Host) Connected(local, remote netip.AddrPort) bool {
 	return exists && state != tcp.StateListen && state != tcp.StateTimeWait
 }
 
-// AwaitsFIN reports whether this end of a TCP connection has delivered its FIN, and only waits for that of the other.
-func (h *Host) AwaitsFIN(local, remote netip.AddrPort) bool {
-	state, _ := h.stateOf(local, remote)
-	return state == tcp.StateFinWait2
-}
-
 func (h *Host) stateOf(local, remote netip.AddrPort) (_ tcp.EndpointState, exists bool) {
 	own, other := fullAddress(local), fullAddress(remote)
 	id := stack.TransportEndpointID{LocalAddress: own.Addr, LocalPort: own.Port, RemoteAddress: other.Addr, RemotePort: other.Port}

@@ -1,0 +1,153 @@
+package node
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// carom takes no part in a server's stop, so a router that ends waits for no connection. Node.Close has these steps:
+//
+//  1. The router finds out which servers end with it (beginClose), and its last report tells the peers.
+//  2. It takes leave of its peers (takeLeave). It leaves the redirected connections to the next router, and resets them
+//     only if none could adopt them.
+//  3. It closes its parts. The datapath stays in the kernel if something still needs it.
+
+// beginClose is step 1. A program stops its servers just before its node, sooner than their next checks would notice.
+// isStandalone says that no server is part of this process.
+func (r *router) beginClose(isStandalone bool) {
+	r.isClosing.Store(true)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ended {
+		return
+	}
+	hasEndingServers := r.monitor.MarkEndingServers(!isStandalone)
+	if hasEndingServers {
+		r.publishHealth()
+	}
+	// A router that is about to reset its connections redirects no more, or a client that dials again would be reset twice.
+	if hasEndingServers || r.mustReset() {
+		r.updatePickers(time.Now())
+	}
+}
+
+// mustReset reports whether this router resets its redirected connections when it ends. One that has failed does not,
+// since the node may start the next.
+func (r *router) mustReset() bool { return r.isClosing.Load() && !r.connectionsSurvive() }
+
+// connectionsSurvive reports whether the next router can adopt the redirected connections.
+func (r *router) connectionsSurvive() bool {
+	if r.parts.datapathKind == Userspace {
+		return !r.cfg.NoPin
+	}
+	return r.parts.Pinned
+}
+
+// resetTime is how long a router that ends lets resets pass through it.
+const resetTime = 50 * time.Millisecond
+
+// leaveTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
+func (r *router) leaveTimeout() time.Duration {
+	return 500*time.Millisecond + 2*rpc.TravelTime(r.longestRoundTrip())
+}
+
+// resetRedirected asks the peers to reset the connections that they serve for this host. Meanwhile it resets the
+// translated connections that this host serves, and returns their number.
+func (r *router) resetRedirected(ctx context.Context) (ended int) {
+	ctx, cancel := context.WithTimeout(ctx, r.leaveTimeout())
+	defer cancel()
+	var asking panics.Group
+	defer asking.Wait()
+	asking.Go(ctx, func() { r.flows.EndRedirected(ctx, listAlive(r.view.Load().cluster)) })
+
+	// The frontends of the peers are those that would be orphaned if no peer were left.
+	var frontends []netip.Addr
+	r.locked(func() { _, frontends = r.wiring.listOwnersAndOrphans(r.current.Load(), nil, nil) })
+	// A client of this host's own frontends is translated, too, if it has got another port.
+	frontends = append(frontends, r.current.Load().frontendAddrs()...)
+	ended, err := r.parts.Datapath.Abort(frontends)
+	if err != nil && r.loggedErrors.IsNew(err.Error(), time.Now()) {
+		r.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
+	}
+	return ended
+}
+
+// takeLeave is step 2: the last work of a router that can still forward packets and respond to its peers.
+// Every router that ends in an orderly way comes here, also after the failure of a part.
+func (r *router) takeLeave(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, r.leaveTimeout())
+	defer cancel()
+	peers := listAlive(r.view.Load().cluster)
+	if !r.mustReset() {
+		// The open connections are left to the next router. This host and its peers only find out which have just
+		// ended, since those would keep the pinned state in the kernel for nothing.
+		r.flows.ReconcileBothWays(ctx, peers)
+		return
+	}
+
+	// The entries of ended connections would give a new client another port. After the resets, that client would hang.
+	r.parts.Datapath.ForgetEnded()
+	var servedByPeers []dpr.FlowKey
+	r.locked(func() {
+		allPeers := r.wiring.listNewlyGone(nil, nil) // Every peer that is not dead yet is about to be gone.
+		servedByPeers = r.flows.OpenFlowsOf(allPeers)
+	})
+	resetHere := r.resetRedirected(ctx)
+	if resetHere > 0 || len(servedByPeers) > 0 {
+		time.Sleep(resetTime + r.longestRoundTrip())
+		r.parts.Datapath.ForgetEnded()
+	}
+	r.flows.ReconcileBothWays(ctx, peers)
+
+	// A peer may have failed to reset its clients. So this host forgets its peers, and makes each of these clients send
+	// a packet. That packet is no longer forwarded, and this host replies to it with a reset.
+	r.locked(r.forgetPeers)
+	r.flows.Solicit(servedByPeers)
+	if len(servedByPeers) > 0 {
+		time.Sleep(resetTime)
+	}
+}
+
+// forgetPeers takes all peers from the engine and the datapath, and tells the datapath that no router will adopt its
+// flows. The caller holds mu.
+func (r *router) forgetPeers() {
+	r.wiring.peers = nil
+	r.wiring.isFinal = true
+	r.publish(func(v *view) { v.cluster = new(cluster.Output) })
+	_ = r.wire(r.current.Load()) // The datapath is closed next in any case.
+}
+
+// serveEnd is the other side of resetRedirected. It resets the connections that this host serves for a peer whose router
+// stops.
+func (r *router) serveEnd(_ context.Context, caller string, _ struct{}) (struct{}, error) {
+	// The wiring has the peer without the addresses that it must not claim.
+	var claimed []netip.Addr
+	r.locked(func() { claimed = slices.Clone(r.wiring.peers[caller].Frontends) })
+	// At a shared address, another host may have redirected the connection.
+	exclusive := slices.DeleteFunc(claimed, func(a netip.Addr) bool { return r.hasOtherClaim(a, caller) })
+	if len(exclusive) == 0 {
+		return struct{}{}, nil
+	}
+	_, err := r.parts.Datapath.Abort(exclusive)
+	return struct{}{}, err
+}
+
+// hasOtherClaim reports whether a frontend of a peer also belongs to this host or to another peer.
+func (r *router) hasOtherClaim(frontend netip.Addr, peer string) bool {
+	if subnet.Covered(r.current.Load().frontendAddrs(), frontend) {
+		return true
+	}
+	return slices.ContainsFunc(r.view.Load().cluster.Peers, func(p cluster.Peer) bool {
+		// A dead peer keeps its claim while another host has taken over its addresses.
+		hasLostClaim := p.State >= cluster.Dead && !p.HasStandby
+		return p.ID != peer && !hasLostClaim && subnet.Covered(p.Frontends, frontend)
+	})
+}
