@@ -29,8 +29,8 @@ const buildPause = 10 * time.Second
 type callbacks struct {
 	service string
 	log     *slog.Logger
-	watch   *callback.Watch // lets Node.Close give up on a stuck picker
-	memory  sync.Map        // lb.Snapshot.Memory
+	router  *router
+	memory  sync.Map // lb.Snapshot.Memory
 	logged  once.Filter
 
 	builds, loads          callback.Guard
@@ -40,7 +40,7 @@ type callbacks struct {
 
 // callbacksOf returns those of a service, which last as long as the service does.
 func (r *router) callbacksOf(service string) *callbacks {
-	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger, watch: r.cfg.programCalls})
+	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger, router: r})
 	return c.(*callbacks)
 }
 
@@ -51,6 +51,19 @@ func (c *callbacks) logStuck(function, effect string) {
 	}
 }
 
+// callGuarded calls a function of the program, and gives up after callbackLimit. The functions of all services may be
+// stuck on one lock, so a router that closes gives up only once, and then calls none of them.
+func callGuarded[T any](r *router, g *callback.Guard, f func() T) (none T, _ error) {
+	if r.hasGivenUp.Load() {
+		return none, callback.ErrStuck
+	}
+	result, err := callback.Within(g, callbackLimit, f)
+	if err != nil && r.isClosing.Load() {
+		r.hasGivenUp.Store(true)
+	}
+	return result, err
+}
+
 // guardLoad returns a Service.Load that cannot hang, or nil for nil.
 func (c *callbacks) guardLoad(load func() int) func() int {
 	if load == nil {
@@ -58,7 +71,7 @@ func (c *callbacks) guardLoad(load func() int) func() int {
 	}
 	last := 0
 	return func() int {
-		if n, err := callback.Within(&c.loads, callbackLimit, load); err == nil {
+		if n, err := callGuarded(c.router, &c.loads, load); err == nil {
 			last = n
 		} else {
 			c.logStuck("Service.Load", "its count stands still")
@@ -73,7 +86,7 @@ func (c *callbacks) guardPolicy(policy lb.Policy) lb.Policy {
 		if time.Since(c.buildStuckAt) < buildPause {
 			return policies.Stay{}.Build(s)
 		}
-		picker, err := callback.Within(&c.builds, callbackLimit, func() lb.Picker { return policy.Build(s) })
+		picker, err := callGuarded(c.router, &c.builds, func() lb.Picker { return policy.Build(s) })
 		switch {
 		case err != nil:
 			c.buildStuckAt = time.Now()
@@ -92,7 +105,7 @@ type watchedPicker struct {
 }
 
 func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	defer p.watch.Begin().End()
+	defer p.router.cfg.programCalls.Begin().End()
 	p.picksBegun.Add(1)
 	defer p.picksEnded.Add(1)
 	return p.picker.Pick(f, now)
@@ -100,7 +113,7 @@ func (p *watchedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 
 func (p *watchedPicker) LocalQuota() int {
 	if picker, hasQuota := p.picker.(lb.QuotaPicker); hasQuota {
-		defer p.watch.Begin().End()
+		defer p.router.cfg.programCalls.Begin().End()
 		return picker.LocalQuota()
 	}
 	return 0

@@ -62,8 +62,6 @@ func (r *router) leaveTimeout() time.Duration {
 // resetRedirected asks the peers to reset the connections that they serve for this host. Meanwhile it resets the
 // translated connections that this host serves, and returns their number.
 func (r *router) resetRedirected(ctx context.Context) (ended int) {
-	ctx, cancel := context.WithTimeout(ctx, r.leaveTimeout())
-	defer cancel()
 	var asking panics.Group
 	defer asking.Wait()
 	asking.Go(ctx, func() { r.flows.EndRedirected(ctx, listAlive(r.view.Load().cluster)) })

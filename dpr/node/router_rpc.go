@@ -67,7 +67,7 @@ func (r *router) handleCalls(mux *http.ServeMux) {
 	if r.cfg.Handler != nil {
 		handler := http.StripPrefix(pathHandler, r.cfg.Handler)
 		mux.HandleFunc("POST "+pathHandler+"/", func(w http.ResponseWriter, request *http.Request) {
-			defer r.cfg.programCalls.Begin().End()
+			defer r.handlerCalls.Begin().End()
 			handler.ServeHTTP(w, request)
 		})
 	}

@@ -142,6 +142,8 @@ func TestCloseGivesUpStuckFunctions(t *testing.T) {
 		install func(*node.Config, *trap)
 		// holdsLock says that other goroutines may wait for the function at a mutex, which stops a simulated clock.
 		holdsLock bool
+		// mayAbandon says that the router cannot end without the function.
+		mayAbandon bool
 	}{
 		"Check": {install: func(c *node.Config, p *trap) {
 			c.Services[0].Check = func(netip.AddrPort) health.Check {
@@ -165,27 +167,27 @@ func TestCloseGivesUpStuckFunctions(t *testing.T) {
 		"Build": {holdsLock: true, install: func(c *node.Config, p *trap) {
 			c.Services[0].Policy = hookedPolicy(p.pass, nothing)
 		}},
-		"Pick": {holdsLock: true, install: func(c *node.Config, p *trap) {
+		"Pick": {mayAbandon: true, holdsLock: true, install: func(c *node.Config, p *trap) {
 			c.Services[0].Policy = hookedPolicy(nothing, p.pass)
 		}},
-		"Logger": {holdsLock: true, install: func(c *node.Config, p *trap) {
+		"Logger": {mayAbandon: true, holdsLock: true, install: func(c *node.Config, p *trap) {
 			c.Logger = slog.New(slog.NewTextHandler(p, nil))
 		}},
 	} {
 		if !tt.holdsLock {
-			runInBubble(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install) })
+			runInBubble(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install, tt.mayAbandon) })
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
 			skip.RealClock(t)
 			t.Parallel()
-			closeWhileStuck(t, tt.install)
+			closeWhileStuck(t, tt.install, tt.mayAbandon)
 		})
 	}
 }
 
 // closeWhileStuck closes a node that has redirected a connection, and whose program is then stuck in a trap.
-func closeWhileStuck(t *testing.T, install func(*node.Config, *trap)) {
+func closeWhileStuck(t *testing.T, install func(*node.Config, *trap), mayAbandon bool) {
 	p := &trap{released: make(chan struct{})}
 	cfg := node.Config{Services: []node.Service{{Name: "web", Port: 80}}}
 	install(&cfg, p)
@@ -212,6 +214,7 @@ func closeWhileStuck(t *testing.T, install func(*node.Config, *trap)) {
 	select {
 	case err := <-closed:
 		if err != nil {
+			require.True(t, mayAbandon, err)
 			require.ErrorContains(t, err, abandoned)
 		}
 	case <-time.After(4 * time.Second):

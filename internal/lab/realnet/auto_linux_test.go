@@ -78,7 +78,7 @@ func TestAutoFallsBackToUnpinnedBPF(t *testing.T) {
 	if !ownProcess(t) { // lab.Injections counts the descriptors of the process
 		return
 	}
-	logtest.Expect(t, datapath.PinUnusable)
+	logtest.Expect(t, datapath.PinUnusable+"|user space cannot be used either")
 	w, a, b, cfg := newUnpinnablePair(t)
 	cfg.Logger = logtest.NewChecked(t, "a").Logger()
 	before := dump(t, a.Host)

@@ -142,7 +142,7 @@ func (g *Gossip) updateStats(f func(s *reports.Stats)) {
 var errSocket = errors.New("gossip: a socket is broken")
 
 // leaveTimeout is how long a host that stops waits for its leave message to go out. It is short,
-// because a Shutdown whose deadline has passed waits for it.
+// because a node's Close waits for it.
 const leaveTimeout = 400 * time.Millisecond
 
 // Run takes part in the cluster until the context is done, and then returns nil. If a
