@@ -49,17 +49,24 @@ func (c Config) succeeding(old *Config) (Config, error) {
 
 // validateChange returns an error if a running node cannot switch from the old configuration to this one.
 func (c *Config) validateChange(old *Config) error {
-	for f := range reflect.TypeFor[Config]().Fields() {
-		if !f.IsExported() || slices.Contains(changeableFields, f.Name) || slices.Contains(inheritedFields, f.Name) {
-			continue
-		}
-		was := old.fixedValue(f.Name)
-		now := c.fixedValue(f.Name)
+	for _, name := range listFixedFields() {
+		was := old.fixedValue(name)
+		now := c.fixedValue(name)
 		if !reflect.DeepEqual(was, now) {
-			return setting.Errorf(f.Name, "cannot change from %v to %v while the node runs: restart it", was, now)
+			return setting.Errorf(name, "cannot change from %v to %v while the node runs: restart it", was, now)
 		}
 	}
 	return c.validateKeyChange(old)
+}
+
+// listFixedFields returns the names of the fields that only a restart can change.
+func listFixedFields() (names []string) {
+	for f := range reflect.TypeFor[Config]().Fields() {
+		if f.IsExported() && !slices.Contains(changeableFields, f.Name) && !slices.Contains(inheritedFields, f.Name) {
+			names = append(names, f.Name)
+		}
+	}
+	return names
 }
 
 // fixedValue returns what must stay the same of a field. A Transport or a TUN is compared by its name.

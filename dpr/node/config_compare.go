@@ -32,6 +32,8 @@ func (c *Config) listCommon() []status.CommonSetting {
 			{Key: fmt.Sprintf("the name of the service at %s port %s", protocol, ports), Value: s.Name},
 			{Service: s.Name, Key: "protocol", Value: protocol, Required: true},
 			{Service: s.Name, Key: "port", Value: ports, Required: true},
+			// A host in a dry run ignores the bindings, and serves clients whose sessions are elsewhere.
+			{Service: s.Name, Key: "the dry run (policy: stay)", Value: onOrOff(s.isDryRun()), Required: s.Persistence > 0},
 			{Service: s.Name, Key: "persistence", Value: s.Persistence.String()},
 			{Service: s.Name, Key: "direct", Value: formatSet(s.Direct)},
 			{Service: s.Name, Key: "backup", Value: fmt.Sprint(s.Backup)},
@@ -47,6 +49,13 @@ func yesOrNo(b bool) string {
 		return "yes"
 	}
 	return "no"
+}
+
+func onOrOff(b bool) string {
+	if b {
+		return "on"
+	}
+	return "off"
 }
 
 // formatSet returns the same text for all orders of a list.

@@ -58,6 +58,9 @@ type Input struct {
 	Joining bool
 	// NoTakeover says that this host must not or cannot take over others' addresses. Its reports must say the same.
 	NoTakeover bool
+	// NoNewTakeover says that this host begins no takeover, but continues those that it has. Its reports must then say
+	// NoTakeover, too.
+	NoNewTakeover bool
 	// Awaited are the IDs of the peers whose clients wait until the peer is back or unreachable, as UDP flows and bound
 	// clients do. Until then, this host pings these peers as often as their heirs do.
 	Awaited []string

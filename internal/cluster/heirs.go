@@ -34,10 +34,12 @@ func (m *Machine) isAble(candidate, owner *reports.Member) bool {
 	return isWilling(candidate, owner) && m.cfg.SameLink(owner, candidate)
 }
 
-// isWilling reports whether a candidate takes over hosts, and has room for an owner.
+// isWilling reports whether a candidate has taken over an owner, or would begin to.
 func isWilling(candidate, owner *reports.Member) bool {
-	hasRoom := len(candidate.Takeovers) < MaxTakeovers || slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID))
-	return !candidate.NoTakeover && hasRoom
+	if len(candidate.Takeovers) > 0 && slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID)) {
+		return true
+	}
+	return !candidate.NoTakeover && len(candidate.Takeovers) < MaxTakeovers
 }
 
 // ListWilling returns the members that report and would take over an owner if the network let them, in the order of
@@ -122,7 +124,7 @@ func hasService(host *reports.Member, id reports.ServiceID) bool {
 
 // describeSelf returns what this host's reports say about it, as far as that decides who is an heir.
 func (m *Machine) describeSelf(in *Input) reports.Member {
-	self := reports.Member{ID: m.cfg.ID, Node: m.cfg.Node, Frontends: in.Frontends, NoTakeover: in.NoTakeover}
+	self := reports.Member{ID: m.cfg.ID, Node: m.cfg.Node, Frontends: in.Frontends, NoTakeover: in.NoTakeover || in.NoNewTakeover}
 	if local := slices.IndexFunc(in.Members, func(member reports.Member) bool { return member.Local }); local >= 0 {
 		self.Services = in.Members[local].Services
 	}

@@ -164,6 +164,43 @@ func TestNobodyWaitsForAnUnwillingHeir(t *testing.T) {
 	}
 }
 
+func TestDryRunBeginsNoTakeover(t *testing.T) {
+	s := newStory(t, 3)
+	owner := s.hosts[0]
+	for _, h := range s.hosts {
+		h.setDryRun(true)
+	}
+	s.powerOff(owner)
+	s.runFor(time.Minute)
+	require.Zero(t, s.counts[takeovers])
+
+	for _, h := range s.hosts[1:] {
+		h.setDryRun(false)
+	}
+	require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(owner)), 5*time.Second)
+}
+
+// The standby goes on, and no other heir tries to replace it, although these are willing.
+func TestDryRunEndsNoTakeover(t *testing.T) {
+	for _, hosts := range []int{2, 3, 6} {
+		s := newStory(t, hosts)
+		owner := s.hosts[0]
+		s.powerOff(owner)
+		s.runFor(10 * time.Second)
+		standby := s.standbyOf(owner)
+		require.NotNil(t, standby)
+
+		standby.setDryRun(true)
+		hasChanged := func() bool {
+			isRival := func(h *host) bool { return h != standby && h.router.out.Peer(owner.id).Takeover.Phase != cluster.Idle }
+			return s.standbyOf(owner) != standby || slices.ContainsFunc(s.hosts[1:], isRival)
+		}
+		require.Equal(t, time.Minute, s.timeUntil(time.Minute, hasChanged), "%d hosts", hosts)
+		require.Equal(t, 1, s.counts[takeovers])
+		standby.setDryRun(false)
+	}
+}
+
 // Whichever peer has most of the owner's services takes it over, and does not wait for the turns of the others.
 func TestHeirHasTheOwnersServices(t *testing.T) {
 	const hosts = 6

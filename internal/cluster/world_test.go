@@ -79,6 +79,7 @@ type host struct {
 	services   []reports.ServiceReport
 	pinned     bool
 	noTakeover bool
+	isDryRun   bool            // it begins no takeover
 	awaited    []string        // see cluster.Input
 	far        map[string]bool // what its probes say about its peers
 

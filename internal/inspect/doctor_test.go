@@ -53,7 +53,7 @@ func (w witnessRouter) Call(ctx context.Context, host, _ string, request, respon
 	}
 	if list, isDoctor := response.(*[]doctor.Finding); isDoctor {
 		w.id = host
-		*list = w.inspector().current().describeHost().Examine(ctx, request.([]string))
+		*list = w.inspector().current().describeHost(w.Status()).Examine(ctx, request.([]string))
 	}
 	return nil
 }

@@ -71,3 +71,29 @@ func TestPeersTakeClients(t *testing.T) {
 		require.Equal(t, tt.want, viewService(&s, "web").PeersTakeClients, name)
 	}
 }
+
+func TestDrainDoesNotStrandAnAddress(t *testing.T) {
+	s := &status.Status{
+		Members:  []reports.Member{{State: reports.Up}},
+		Drain:    status.Drain{NoNewFlows: true},
+		Services: map[string]status.ServiceState{"web": {}},
+	}
+	require.True(t, viewStop(s).MayStop)
+
+	s.Services["web"] = status.ServiceState{OnlyServedHere: []netip.Addr{netip.MustParseAddr("2001:db8::1")}}
+	require.False(t, viewStop(s).MayStop)
+	require.Regexp(t, "web at 2001:db8::1.*serve such an address on a peer, or take it out of addrs", viewStop(s).Remaining)
+	s.ServiceDrains = map[string]status.Drain{"web": s.Drain}
+	require.Contains(t, remainingOf(s, "web"), "2001:db8::1")
+
+	s.Drain.NoRedirects = true
+	require.True(t, viewStop(s).MayStop, "--keep lets the host go")
+}
+
+// A drain with --keep fails while clients are bound, so the advice must not begin with it.
+func TestAdviceLetsBoundClientsLeaveFirst(t *testing.T) {
+	s := &status.Status{Members: []reports.Member{{State: reports.Up}}, NoStandby: status.Obstacle{Why: "no peer is on the same network"}}
+	require.Contains(t, viewStop(s).Why, "and then drain it with --keep")
+	s.Services = map[string]status.ServiceState{"web": {BoundClients: 1}}
+	require.Contains(t, viewStop(s).Why, "until its bound clients have left, and at last with --keep")
+}

@@ -54,21 +54,25 @@ func TestStatusOfAWaitingDrain(t *testing.T) {
 		}
 	}
 	first := host(lasting, idle)
+	dispensable := host(idle, idle)
+	dispensable.MayStop = true
 	for name, tt := range map[string]struct {
 		last               *inspect.Host
 		services           []string
 		timeout, interrupt time.Duration
 		want               int
 	}{
-		"the connections end":        {last: host(idle, idle), want: 0},
-		"they last":                  {last: first, want: 3},
-		"the peers have just heard":  {last: first, timeout: 2 * time.Second, want: 3},
-		"they may not have heard":    {last: first, timeout: time.Second, want: 1},
-		"a service needs the host":   {last: host(lasting, needed), want: 1},
-		"that service is not named":  {last: host(lasting, needed), services: []string{"web"}, want: 3},
-		"the drain is cancelled":     {last: new(inspect.Host), want: 1},
-		"the host stops responding":  {want: 1},
-		"the command is interrupted": {last: first, interrupt: 5 * time.Second, want: 1},
+		"the connections end":         {last: dispensable, want: 0},
+		"the machine is still needed": {last: host(idle, idle), want: 4},
+		"that is nothing to a deploy": {last: host(idle, idle), services: []string{"web"}, want: 0},
+		"they last":                   {last: first, want: 3},
+		"the peers have just heard":   {last: first, timeout: 2 * time.Second, want: 3},
+		"they may not have heard":     {last: first, timeout: time.Second, want: 1},
+		"a service needs the host":    {last: host(lasting, needed), want: 1},
+		"that service is not named":   {last: host(lasting, needed), services: []string{"web"}, want: 3},
+		"the drain is cancelled":      {last: new(inspect.Host), want: 1},
+		"the host stops responding":   {want: 1},
+		"the command is interrupted":  {last: first, interrupt: 5 * time.Second, want: 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), cmp.Or(tt.interrupt, time.Hour))

@@ -43,12 +43,28 @@ that. Otherwise it fails with the reason, and the host stays drained.`,
 		} else {
 			h, err = t.set(cmd.Context(), status.Drain{})
 		}
-		if err == nil {
-			fmt.Fprintln(sanitizer{cmd.OutOrStdout()}, t.describeUndrained(h))
+		if err != nil {
+			return err
 		}
-		return err
+		out := sanitizer{cmd.OutOrStdout()}
+		if unchecked := t.listWithoutCheck(h); *wait && len(unchecked) > 0 {
+			fmt.Fprintf(out, "For %s, carom has checked only for a listener. With a check, such as \"check: http /healthz\", "+
+				"a broken release would stay drained.\n", strings.Join(unchecked, " and "))
+		}
+		fmt.Fprintln(out, t.describeUndrained(h))
+		return nil
 	}
 	return cmd
+}
+
+// listWithoutCheck returns the services that "undrain --wait" waits for, and that have no check of their own.
+func (t drainTarget) listWithoutCheck(h *inspect.Host) (names []string) {
+	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
+		if t.awaits(h, name) && !h.Services[name].HasCheck {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // describeUndrained says whether the target takes connections, now that its drain has ended.

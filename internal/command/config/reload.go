@@ -6,6 +6,8 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+
+	"github.com/carom-dpr/carom/dpr/node"
 )
 
 // reloadableFields are the fields of Settings that may differ after a reload. A change of any other is refused, so a
@@ -13,9 +15,11 @@ import (
 var reloadableFields = []string{
 	"Config", // The node checks its own settings.
 	"Policies",
+	"namesTakeover",
 
 	// These are no settings, but say how the file was read.
 	"doc",
+	"keyFiles",
 	"running",
 	"controlled",
 }
@@ -33,18 +37,36 @@ func (s *Settings) CheckReloadable(old *Settings) error {
 	return fmt.Errorf("%s: %s: cannot change while the router runs: restart it", s.doc.place(key), key)
 }
 
+// DescribeFixed returns a text that is the same for two files unless a reload from one to the other must be refused
+// for a setting that needs a restart.
+func (s *Settings) DescribeFixed() string {
+	return fmt.Sprint(listFixed(*s), node.DescribeFixed(s.Config))
+}
+
 // findFixedChange returns the key of the first field that differs between two structs and is not reloadable, or "".
-// Fields are compared as they print. A field's key is its tag "key", or else its name in lower case.
 func findFixedChange[T any](old, next T) string {
-	for f := range reflect.TypeFor[T]().Fields() {
-		if slices.Contains(reloadableFields, f.Name) {
-			continue
-		}
-		was := reflect.ValueOf(old).FieldByIndex(f.Index)
-		now := reflect.ValueOf(next).FieldByIndex(f.Index)
-		if fmt.Sprint(was) != fmt.Sprint(now) {
-			return cmp.Or(f.Tag.Get("key"), strings.ToLower(f.Name))
+	now := listFixed(next)
+	for i, was := range listFixed(old) {
+		if was != now[i] {
+			return was.key
 		}
 	}
 	return ""
+}
+
+// A fixedField is a field that is not reloadable.
+type fixedField struct {
+	key   string // its tag "key", or else its name in lower case
+	value string // as it prints
+}
+
+// listFixed returns the fields of a struct that are not reloadable.
+func listFixed[T any](settings T) (list []fixedField) {
+	for f := range reflect.TypeFor[T]().Fields() {
+		if !slices.Contains(reloadableFields, f.Name) {
+			value := reflect.ValueOf(settings).FieldByIndex(f.Index)
+			list = append(list, fixedField{key: cmp.Or(f.Tag.Get("key"), strings.ToLower(f.Name)), value: fmt.Sprint(value)})
+		}
+	}
+	return list
 }

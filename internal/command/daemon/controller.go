@@ -53,7 +53,7 @@ func serveControlled(ctx context.Context, file string, open opener, controller C
 	if s, err = s.Complete(first); err != nil {
 		return err
 	}
-	r, err := openRouter(s, open, inspect.Extras{Problems: controller.Problems}, log)
+	r, err := openRouter(s, open, inspect.Extras{Problems: controller.Problems, DrainsMoveClients: true}, log)
 	if err != nil {
 		return err
 	}

@@ -268,3 +268,12 @@ func TestHashIsNotedWithDistantPeers(t *testing.T) {
 	require.EqualValues(t, "note", findings[1].Level)
 	require.Regexp(t, "^service web is persistent.*policy: least-connections", findings[1].Text)
 }
+
+func TestAdviceNamesWhatADryRunLacks(t *testing.T) {
+	for _, run := range []status.DryRun{{}, {HasPersistence: true}, {HasDirect: true}, {HasPersistence: true, HasDirect: true}} {
+		found := JudgeDryRuns(map[string]Description{"a": {DryRuns: map[string]status.DryRun{"web": run}}})
+		require.Len(t, found, 1)
+		require.Equal(t, !run.HasPersistence, strings.Contains(found[0].Text, "set persistence"), found[0].Text)
+		require.Equal(t, !run.HasDirect, strings.Contains(found[0].Text, "list them in direct"), found[0].Text)
+	}
+}

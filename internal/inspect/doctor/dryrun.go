@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -38,9 +39,25 @@ func JudgeDryRuns(described map[string]Description) []Finding {
 	}
 	var f findings
 	for _, service := range slices.Sorted(maps.Keys(byService)) {
-		f.add("dry run", "", "note", fmt.Sprintf("service %s: %s", service, judgeDryRun(byService[service])))
+		hosts := byService[service]
+		f.add("dry run", "", "note", fmt.Sprintf("service %s: %s%s", service, judgeDryRun(hosts), listPrecautions(hosts)))
 	}
 	return f.list
+}
+
+// listPrecautions names the settings that a service may need before its dry run ends, as the end of a sentence.
+func listPrecautions(hosts []dryRunHost) string {
+	var steps []string
+	if slices.ContainsFunc(hosts, func(h dryRunHost) bool { return !h.HasPersistence }) {
+		steps = append(steps, "if the servers keep sessions in memory, set persistence, and let the dry run go on for that long")
+	}
+	if slices.ContainsFunc(hosts, func(h dryRunHost) bool { return !h.HasDirect }) {
+		steps = append(steps, "if monitors or scripts must reach the host that they dial, list them in direct")
+	}
+	if len(steps) == 0 {
+		return ""
+	}
+	return "; before you end the dry run: " + strings.Join(steps, "; ")
 }
 
 // judgeDryRun returns the verdict about one service.

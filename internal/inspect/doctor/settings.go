@@ -12,17 +12,18 @@ import (
 // CompareSettings returns a finding for each setting that the hosts should have alike, and do not. A service's settings
 // are compared among the hosts that have the service. described has the hosts' descriptions, by ID.
 func CompareSettings(described map[string]Description) []Finding {
-	var order []status.CommonSetting                             // without their values
+	var order []status.CommonSetting                             // with only their services and keys
+	isRequired := make(map[status.CommonSetting]bool)            // by any host
 	values := make(map[status.CommonSetting]map[string][]string) // by host; several services may have one port
 	for _, host := range slices.Sorted(maps.Keys(described)) {
-		for _, s := range described[host].Settings {
-			value := s.Value
-			s.Value = ""
+		for _, own := range described[host].Settings {
+			s := status.CommonSetting{Service: own.Service, Key: own.Key}
+			isRequired[s] = isRequired[s] || own.Required
 			if values[s] == nil {
 				order = append(order, s)
 				values[s] = make(map[string][]string)
 			}
-			values[s][host] = append(values[s][host], value)
+			values[s][host] = append(values[s][host], own.Value)
 		}
 	}
 
@@ -37,7 +38,7 @@ func CompareSettings(described map[string]Description) []Finding {
 			name += " of service " + s.Service
 		}
 		level := "note"
-		if s.Required {
+		if isRequired[s] {
 			level = "bad"
 		}
 		f.add("settings", "", level, fmt.Sprintf("%s is %s: give all hosts the same", name, strings.Join(variants, ", but ")))

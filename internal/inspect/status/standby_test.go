@@ -35,6 +35,11 @@ func TestFindObstacle(t *testing.T) {
 			s.Members[1].NoTakeover = true
 			s.Members[2].State = reports.Down
 		}, "no peer that could"},
+		"a dry run": {dpr.L2, func(s *Status) {
+			s.Settings.TakeoversPaused = true
+			s.Members[1].NoTakeover = true
+			s.Members[2].NoTakeover = true
+		}, "a dry run begins no takeover"},
 		"three sites": {dpr.L2, func(s *Status) { s.Distances = far }, ""},
 		"two zones":   {dpr.L2, func(s *Status) { s.Members = s.Members[:2] }, ""},
 		"two sites": {dpr.L2, func(s *Status) {
@@ -64,8 +69,10 @@ func TestFindObstacle(t *testing.T) {
 		if tt.change != nil {
 			tt.change(&s)
 		}
-		got := s.FindObstacle(func(owner, _ *reports.Member) bool { return slices.Contains(owner.Frontends, own) })
+		got, survivor := s.FindObstacle(func(owner, _ *reports.Member) bool { return slices.Contains(owner.Frontends, own) })
 		require.Equal(t, tt.want == "", got.Why == "", "%s: %v", name, got)
 		require.Contains(t, got.Why, tt.want, name)
+		isPair := name == "two zones" || name == "another host is dead"
+		require.Equal(t, isPair, survivor == "b", "%s: only the survivor of a pair needs its gateway", name)
 	}
 }

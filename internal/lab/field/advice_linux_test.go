@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
@@ -69,10 +70,10 @@ func (l layout) switchOff(s *site, moves bool) {
 	isTakenOver := l.arpSuffices || moves
 	await(t, "the commands give the right advice", func() (string, bool) { // the probes may still be looking for the best mode
 		drained, status := h1.carom("drain", "--wait", "--timeout", "30s")
-		require.Zero(t, status, drained)
+		require.Contains(t, []int{cli.ExitOK, cli.ExitStillNeeded}, status, drained)
 		shown, _ := h1.carom("status")
 		examined, _ := h1.carom("doctor")
-		return drained + shown + examined, strings.Contains(drained, "may be stopped") == isTakenOver &&
+		return drained + shown + examined, (status == cli.ExitOK) == isTakenOver &&
 			strings.Contains(shown, "may be switched off") == isTakenOver &&
 			strings.Contains(examined, "no peer can take over") != isTakenOver
 	})

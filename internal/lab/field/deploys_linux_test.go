@@ -59,7 +59,7 @@ func deployOneService(s *site) {
 	requireOnlyWebDrains()
 
 	h2.setCheck("true")
-	run(0, "undrain")
+	require.NotContains(s.t, run(0, "undrain"), "only for a listener")
 	s.dialMany(h1, 8, s.hold)
 
 	waiting := h1.SpawnForTest(s.t, h1.command("drain", "h2", "--service", "web", "--wait"))

@@ -38,6 +38,7 @@ func newCluster(t *testing.T, transport string) *cluster {
 	a := c.hosts[0]
 	c.configureAll("services", "[{name: web, port: 80, policy: stay}]")
 	a.config["services"] = "[{name: web, port: 80, weight: 0}]" // so it redirects all new connections, and the others none
+	c.configureAll("takeover", "yes")                           // in spite of the dry run
 	c.configureAll("transport", transport)
 	c.configureAll("keys", listKeys(1))
 	c.listPeers()
