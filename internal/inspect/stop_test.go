@@ -72,6 +72,18 @@ func TestPeersTakeClients(t *testing.T) {
 	}
 }
 
+// The restart of an embedding server is that of its router, whichever of its services was drained.
+func TestServiceDrainAwaitsWhatItsProgramWouldReset(t *testing.T) {
+	s := &status.Status{
+		ServiceDrains: map[string]status.Drain{"web": {NoNewFlows: true}},
+		Services:      map[string]status.ServiceState{"web": {}},
+		Conns:         status.Conns{Redirected: 3},
+	}
+	require.Empty(t, remainingOf(s, "web"))
+	s.ResetsAtStop = true
+	require.Contains(t, remainingOf(s, "web"), "end when its program stops")
+}
+
 func TestDrainDoesNotStrandAnAddress(t *testing.T) {
 	s := &status.Status{
 		Members:  []reports.Member{{State: reports.Up}},

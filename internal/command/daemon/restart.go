@@ -24,8 +24,6 @@ type runningRouter struct {
 	Pin string `json:"pin"`
 	// HasRedirected says that it forwards connections to peers, or serves some for them.
 	HasRedirected bool `json:"has_redirected"`
-	// Keeps says that it drains with --keep, so that it gets no further such connections.
-	Keeps bool `json:"keeps"`
 }
 
 // describeRunning describes this router for a check.
@@ -37,7 +35,6 @@ func (r *router) describeRunning() runningRouter {
 		Addr:          r.initial.Addr,
 		Fixed:         r.initial.DescribeFixed(),
 		HasRedirected: s.Conns.Redirected > 0,
-		Keeps:         s.Drain.NoNewFlows && s.Drain.NoRedirects,
 	}
 	if !running.HasRedirected && s.Conns.Served > 0 {
 		running.HasRedirected = r.servesForPeers()
@@ -69,19 +66,19 @@ func (r *router) servesForPeers() bool {
 
 // judgeRestart decides what becomes of a check's findings about state that the next router could not adopt.
 func (r *runningRouter) judgeRestart(next *config.Settings, found *Readiness) {
-	// The kernel also lists connections that have just ended. After a finished drain, only those are left.
-	if r.Keeps && !r.HasRedirected {
+	// The kernel also lists connections that have just ended. A running router knows better.
+	isRunning := len(r.Listeners) > 0
+	if isRunning && !r.HasRedirected {
 		return
 	}
 	lost := found.lostState
-	if r.Pin != "" && r.Pin != next.Pin && r.HasRedirected {
+	if r.Pin != "" && r.Pin != next.Pin {
 		lost = append(lost, "the running router has pinned its state in "+r.Pin+", so its redirected connections end "+
 			"when one with another pin starts: "+datapath.DrainFirst)
 	}
 	found.Warnings = append(found.Warnings, lost...)
 
 	// Without a router nothing can be drained any more, and a script must go on to start one.
-	isRunning := len(r.Listeners) > 0
 	found.LosesConnections = len(lost) > 0 && isRunning && !r.couldReload(next)
 }
 

@@ -22,16 +22,13 @@ func TestWhenARestartLosesConnections(t *testing.T) {
 		"the same file":       {goodSettings, func(*runningRouter) {}, false},
 		"a file for a reload": {withWeb(t, "policy: stay, persistence: 5m") + "takeover: yes\n", func(*runningRouter) {}, false},
 		"no router runs":      {otherDatapath, func(running *runningRouter) { *running = runningRouter{} }, false},
-		"--keep has finished": {otherDatapath, func(running *runningRouter) { running.Keeps = true }, false},
-		"--keep is unfinished": {otherDatapath, func(running *runningRouter) {
-			running.Keeps = true
-			running.HasRedirected = true
-		}, true},
+		"all have ended":      {otherDatapath, func(running *runningRouter) { running.HasRedirected = false }, false},
 	} {
 		r.write(tt.file)
 		next, err := config.Read(r.initial.File())
 		require.NoError(t, err)
 		running := r.describeRunning()
+		running.HasRedirected = true
 		tt.change(&running)
 		found := Readiness{lostState: []string{"its connections end"}}
 		running.judgeRestart(next, &found)

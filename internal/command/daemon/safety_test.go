@@ -86,7 +86,7 @@ func TestKeepMovesBoundClientsOnlyWithForce(t *testing.T) {
 	t.Parallel()
 	r := start(t, withWeb(t, "persistence: 5m"))
 	r.bindClient(t, r.node)
-	require.Regexp(t, `"carom drain a --wait".*--force`, r.expect(cli.ExitFailed, "drain --keep"))
+	require.Regexp(t, `"carom drain a --service web --wait".*--force`, r.expect(cli.ExitFailed, "drain --keep"))
 	require.Zero(t, r.node.Control().Status().Drain, "nothing has changed")
 	require.NoFileExists(t, drainFile(r.initial.Socket))
 
@@ -156,6 +156,19 @@ func TestDoctorNamesWhatADryRunLacks(t *testing.T) {
 		require.Equal(t, lacks, strings.Contains(findings, "set persistence"), findings)
 		require.Equal(t, lacks, strings.Contains(findings, "list them in direct"), findings)
 	}
+}
+
+// Clients that were idle since persistence was set are not bound yet, and would lose their sessions.
+func TestDoctorSaysHowLongADryRunMustGoOn(t *testing.T) {
+	r := start(t, withWeb(t, "policy: stay"))
+	advice := func() string {
+		_, findings, _ := r.call("doctor")
+		return strings.Join(strings.Fields(findings), " ")
+	}
+	require.NotContains(t, advice(), "more, until the routers know")
+	r.write(withWeb(t, "policy: stay, persistence: 5h"))
+	require.NoError(t, r.reload())
+	require.Regexp(t, `wait [45]h\w+ more, until the routers know`, advice())
 }
 
 func TestReloadAddsAKeyFile(t *testing.T) {

@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -50,6 +51,10 @@ func listPrecautions(hosts []dryRunHost) string {
 	var steps []string
 	if slices.ContainsFunc(hosts, func(h dryRunHost) bool { return !h.HasPersistence }) {
 		steps = append(steps, "if the servers keep sessions in memory, set persistence, and let the dry run go on for that long")
+	}
+	slowest := slices.MaxFunc(hosts, func(a, b dryRunHost) int { return cmp.Compare(a.LearningLeft, b.LearningLeft) })
+	if left := slowest.LearningLeft; left > 0 {
+		steps = append(steps, fmt.Sprintf("wait %v more, until the routers know which host has each client's session", left.Truncate(time.Second)+time.Second))
 	}
 	if slices.ContainsFunc(hosts, func(h dryRunHost) bool { return !h.HasDirect }) {
 		steps = append(steps, "if monitors or scripts must reach the host that they dial, list them in direct")

@@ -34,7 +34,16 @@ func TestFindObstacle(t *testing.T) {
 		"peers stopped or unwilling": {dpr.L2, func(s *Status) {
 			s.Members[1].NoTakeover = true
 			s.Members[2].State = reports.Down
+		}, "its peers begin no takeover"},
+		"peers stopped": {dpr.L2, func(s *Status) {
+			s.Members[1].State = reports.Down
+			s.Members[2].State = reports.Down
 		}, "no peer that could"},
+		"a dry run behind a source filter": {dpr.TunnelAndBack, func(s *Status) {
+			s.Settings.TakeoversPaused = true
+			s.Members[1].NoTakeover = true
+			s.Members[2].NoTakeover = true
+		}, "lets no host send"},
 		"a dry run": {dpr.L2, func(s *Status) {
 			s.Settings.TakeoversPaused = true
 			s.Members[1].NoTakeover = true

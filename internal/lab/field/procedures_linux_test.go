@@ -269,6 +269,9 @@ func TestGuideChangingTheDatapath(t *testing.T) {
 		t.Run(from, func(t *testing.T) {
 			s := newSiteWithSessions(t, from)
 			h1, h2, h3 := s.host(1), s.host(2), s.host(3)
+			if from == bpf {
+				s.configureAll("takeover", "no") // The recipe's first drain then exits with 4.
+			}
 			s.startServers()
 			s.startRouters()
 			c := s.startAudience(h1, h2, h3)
@@ -414,4 +417,17 @@ func TestTakeoversFollowTheDryRun(t *testing.T) {
 	time.Sleep(2 * time.Second)
 	require.Equal(t, 1, h1.readMetric("carom_takeovers"))
 	require.Equal(t, "h1", s.mustDial(h2).server)
+}
+
+func TestPairIsPromisedATakeoverOnlyWithAGateway(t *testing.T) {
+	lab.Require(t)
+	t.Parallel()
+	s := newSite(t, 2, userspace)
+	h1, h2 := s.host(1), s.host(2)
+	s.startServers()
+	s.startRouters()
+	h1.awaitLine("status", "h1, this host, may be switched off")
+	h2.shell("ip route del default")
+	h1.awaitLine("status", "h1, this host, should not be switched off", "the default gateway of h2 does not answer")
+	require.Contains(t, h1.mustCarom("doctor"), "give h2 a default route")
 }
