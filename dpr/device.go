@@ -56,6 +56,16 @@ type PeerSetter interface {
 	SetPeers([]Peer) error
 }
 
+// A FailOpener is a Stack that can leave new flows to the host's own stack, as the Device of package dpr/capture does. A
+// [Router] looks for the method, so a wrapper of such a device must pass it on.
+type FailOpener interface {
+	// FailOpen keeps new flows away from Read for at least half a second. The Router calls it four times a second while
+	// it cannot keep up. That begins when packets have been waiting at the Stack for a second on end, and lasts for two
+	// seconds after they last have. Only then does the Router learn whether the overload is over. FailOpen must neither
+	// block nor call the engine.
+	FailOpen()
+}
+
 // A Link is a Network of a [Router] that knows which peers it reaches in the mode L2. A Network that is only a PeerSetter
 // is taken to reach all.
 type Link interface {

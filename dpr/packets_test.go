@@ -231,7 +231,8 @@ func TestFragmentationKeepsWhatItMust(t *testing.T) {
 func TestNoErrorAboutALaterFragment(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1280}, {Name: "h3"}}))
-	frags := dprtest.Fragment(datagram(client6, 3000, dprtest.Options{}), 1500)
+	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
+	frags := dprtest.Fragment(tcpFrom(client6, ack, 1001, 3000), 1500)
 	require.Equal(t, dpr.ToNetwork, b.fromNetwork(frags[0]).Verdict)
 	require.Equal(t, dpr.ToEngine, b.fromNetwork(frags[1]).Verdict)
 }

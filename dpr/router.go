@@ -16,7 +16,8 @@ import (
 // A Router reads packets from devices, lets an engine decide about them, and writes them
 // where the verdicts say. Set the fields, then call Run once. An engine has one Router at a time.
 //
-// A device that needs to know the peers implements [PeerSetter].
+// A device that needs to know the peers implements [PeerSetter]. A Stack that can relieve a Router which falls behind
+// implements [FailOpener].
 type Router struct {
 	// Engine decides about the packets. Required.
 	Engine *Engine
@@ -36,10 +37,6 @@ type Router struct {
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
 	Heartbeat func(now time.Time)
-	// OnBacklog (not promised) is for package node, which then lets the kernel serve new connections. If it is not nil,
-	// it is called before Heartbeat if packets have lately been waiting at Stack for a second on end. For five seconds
-	// after that, 200 ms are enough. A burst that is over sooner does not count.
-	OnBacklog func(now time.Time)
 }
 
 // tickPeriod is much shorter than every timeout, and than the 500 ms without a heartbeat after which the datapath fails
@@ -166,6 +163,8 @@ func (r routerDevices) setPeers(peers []Peer) (err error) {
 type loopProgress struct {
 	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
 	seen  uint64        // steps at the last check
+	// failOpenUntil is when the loop last counted as behind, plus failOpenTime. Like seen, it belongs to the checks.
+	failOpenUntil time.Time
 
 	since       time.Time   // since when all batches have been long; zero if the last one was short
 	lastBacklog time.Time   // when backlogged was last set
@@ -183,6 +182,8 @@ const (
 	// A backlog within floodMemory of the last one is taken for the same flood, and may last only maxFloodBacklog.
 	floodMemory     = 5 * time.Second
 	maxFloodBacklog = 200 * time.Millisecond
+	// failOpenTime is how long a FailOpener keeps new flows away after the last backlog.
+	failOpenTime = 2 * time.Second
 )
 
 // recordBatch records that a batch of n packets was read.
@@ -213,6 +214,14 @@ func (p *loopProgress) checkStuck() bool {
 	return p.seen%2 == 1 && p.seen == before
 }
 
+// checkBehind reports whether the loop needs relief, since it has had a backlog within failOpenTime.
+func (p *loopProgress) checkBehind(now time.Time) bool {
+	if p.backlogged.Swap(false) {
+		p.failOpenUntil = now.Add(failOpenTime)
+	}
+	return now.Before(p.failOpenUntil)
+}
+
 // repeat calls f in each tick period until ctx is done.
 func repeat(ctx context.Context, f func(now time.Time)) {
 	for {
@@ -225,20 +234,15 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 	}
 }
 
-// reportProgress calls OnBacklog if a loop is backlogged, and Heartbeat unless one is stuck. The first loop is that
-// of Stack.
+// reportProgress makes Stack fail open if its loop is behind, and calls Heartbeat unless a loop is stuck. The first loop is
+// that of Stack.
 func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
-	stuck := false
-	backlogged := false
-	for i, loop := range loops {
-		stuck = loop.checkStuck() || stuck
-		wasBacklogged := loop.backlogged.Swap(false)
-		if i == 0 {
-			backlogged = wasBacklogged
-		}
+	if stack, canFailOpen := r.Stack.(FailOpener); canFailOpen && loops[0].checkBehind(now) {
+		stack.FailOpen()
 	}
-	if r.OnBacklog != nil && backlogged {
-		r.OnBacklog(now)
+	stuck := false
+	for _, loop := range loops {
+		stuck = loop.checkStuck() || stuck
 	}
 	if r.Heartbeat != nil && !stuck {
 		r.Heartbeat(now)

@@ -137,7 +137,11 @@ type backlog struct {
 	*pipe
 	began time.Time
 	turns []time.Duration // when backlogs end and begin, in turn
+
+	failOpens []time.Duration // when FailOpen was called
 }
+
+func (b *backlog) FailOpen() { b.failOpens = append(b.failOpens, time.Since(b.began)) }
 
 func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
 	time.Sleep(10 * time.Millisecond)
@@ -153,28 +157,30 @@ func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
 	return len(pkts), nil
 }
 
-func TestRouterReportsOnlyALongBacklog(t *testing.T) {
+func TestRouterFailsOpenOnlyAfterALongBacklog(t *testing.T) {
 	const ms = time.Millisecond
 	for name, tt := range map[string]struct {
 		turns []time.Duration
-		last  time.Duration // of the reports
+		until time.Duration // when the Stack fails open for the last time
 	}{
 		"two storms of clients":   {[]time.Duration{900 * ms, 2000 * ms, 2900 * ms}, 0},
-		"a flood":                 {[]time.Duration{1100 * ms}, 1100 * ms},
-		"the flood goes on":       {[]time.Duration{1100 * ms, 4000 * ms, 4300 * ms}, 4300 * ms},
-		"a burst after the flood": {[]time.Duration{1100 * ms, 4000 * ms, 4100 * ms}, 1100 * ms},
-		"a storm long after it":   {[]time.Duration{1100 * ms, 7000 * ms, 7900 * ms}, 1100 * ms},
+		"a flood":                 {[]time.Duration{1100 * ms}, 3100 * ms},
+		"the flood goes on":       {[]time.Duration{1100 * ms, 4000 * ms, 4300 * ms}, 6300 * ms},
+		"a burst after the flood": {[]time.Duration{1100 * ms, 4000 * ms, 4100 * ms}, 3100 * ms},
+		"a storm long after it":   {[]time.Duration{1100 * ms, 7000 * ms, 7900 * ms}, 3100 * ms},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			began, last := time.Now(), time.Duration(0)
-			r := &dpr.Router{
-				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), began, tt.turns}, Network: newPipe(),
-				OnBacklog: func(now time.Time) { last = now.Sub(began) },
-			}
-			ctx, cancel := context.WithTimeout(t.Context(), 9*time.Second)
+			stack := &backlog{pipe: newPipe(), began: time.Now(), turns: tt.turns}
+			r := &dpr.Router{Engine: newFixture(t, dpr.Config{}).Engine, Stack: stack, Network: newPipe()}
+			ctx, cancel := context.WithTimeout(t.Context(), 11*time.Second)
 			defer cancel()
 			require.NoError(t, r.Run(ctx))
-			require.InDelta(t, tt.last.Seconds(), last.Seconds(), 0.3, name)
+			if tt.until == 0 {
+				require.Empty(t, stack.failOpens, name)
+				return
+			}
+			require.GreaterOrEqual(t, len(stack.failOpens), 8, "%s: four calls a second, for two seconds", name)
+			require.InDelta(t, tt.until.Seconds(), slices.Max(stack.failOpens).Seconds(), 0.3, name)
 		})
 	}
 }

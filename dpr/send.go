@@ -24,10 +24,13 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 		}
 	}
 	// Every link must carry 1280 bytes of IPv6. On a narrower path only the uplink can do that, in fragments.
-	needsUplink := j.hdr.Version == 6 && p.maxSegmentLen(j.hdr.PayloadLen) > mtu
+	isTooLong := p.maxSegmentLen(j.hdr.PayloadLen) > mtu
+	needsUplink := j.hdr.Version == 6 && isTooLong
 	switch {
 	case to == nil:
 		s.deliverLocal(p, j.hdr)
+	case isTooLong && (to.mode != L2 || j.route.relayed) && staysWhole(p, j.hdr, j.service):
+		s.forwardToPeer(p, j, to, MaxPacket)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
 	case s.enforceMTU(p, j.hdr, mtu):
@@ -35,6 +38,31 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 		p.Peer = to.id // for later fragments
 		s.fragmentToFit(p, mtu)
 	}
+}
+
+// staysWhole reports whether a packet takes the tunnel whatever its length. The uplink then fragments the outer packet, and
+// the peer reassembles it (RFC 4459, section 3.1). TCP and QUIC adapt to a narrow path, and get an ICMP error instead.
+// Other protocols over UDP would lose the datagram, and some never recover. of is the packet's service, or nil.
+func staysWhole(p *Packet, h *header.Packet, of *service) bool {
+	canBeFragmentedHere := !h.DF && p.GSO.Size == 0 // That is better, since some networks drop fragments of the tunnel.
+	switch {
+	case canBeFragmentedHere || h.Proto == header.ProtoTCP:
+		return false
+	case h.Fragment: // A later fragment has no ports, but QUIC sends no fragments.
+		return true
+	}
+	return h.Proto == header.ProtoUDP && of != nil && !of.activeBalancer().QUIC
+}
+
+// replyMTU returns how long a server's packet may be on its way back through the tunnel.
+func (s sender) replyMTU(p *Packet, h *header.Packet, entryHost *peer) int {
+	if p.maxSegmentLen(h.PayloadLen) <= entryHost.tunnelMTU {
+		return entryHost.tunnelMTU
+	}
+	if from, _ := s.view.lookup(Proto(h.Proto), &h.Src, h.SrcPort); staysWhole(p, h, from) {
+		return MaxPacket
+	}
+	return entryHost.tunnelMTU
 }
 
 // deliverLocal gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.

@@ -1,11 +1,13 @@
 package dpr_test
 
 import (
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
@@ -45,6 +47,42 @@ func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
 	require.Equal(t, dpr.ToNetwork, b.fromNetwork(data).Verdict)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 69}}))
 	b.requireForward(b.fromNetwork(data), "h2")
+}
+
+// Only QUIC adapts to an ICMP error, so other datagrams take the tunnel whole, in both directions.
+func TestLongDatagramsStayWholeUnlessTheyAreQUIC(t *testing.T) {
+	long := dprtest.Options{Payload: make([]byte, 1450), DF: true}
+	for name, tt := range map[string]struct {
+		isQUIC         bool
+		request, reply dpr.Verdict
+		errors         int
+	}{
+		"UDP":  {false, dpr.ToPeer, dpr.ToPeer, 0},
+		"QUIC": {true, dpr.ToNetwork, dpr.ToStack, 1},
+	} {
+		for i, from := range []netip.AddrPort{client, client6} {
+			t.Run(name+" from "+from.String(), func(t *testing.T) {
+				check := func(b *fixture, want dpr.Verdict, sent []byte) {
+					t.Helper()
+					p := b.fromNetwork(sent)
+					require.Equal(t, want, p.Verdict)
+					require.EqualValues(t, tt.errors, b.Stats().Errors)
+					require.Equal(t, tt.isQUIC, p.Len != len(sent))
+					require.Empty(t, b.takeDeferred(), "no fragments")
+				}
+				own := netip.AddrPortFrom(ownAddrs[i], 53)
+				entry := newFixture(t, small)
+				require.NoError(t, entry.SetConstraints("dns", choice.Constraints{QUIC: tt.isQUIC}))
+				check(entry, tt.request, dprtest.UDP(from, own, long))
+
+				serving := newNATFixture(t, dpr.Config{}, false)
+				require.NoError(t, serving.SetConstraints("dns", choice.Constraints{QUIC: tt.isQUIC}))
+				short := dprtest.UDP(from, netip.AddrPortFrom(h3Addrs[i], 53), dprtest.Options{Payload: []byte{1}})
+				require.Equal(t, dpr.ToStack, serving.plan(viaTunnelAndBack, from).inject(short).Verdict)
+				check(serving.fixture, tt.reply, dprtest.UDP(own, from, long))
+			})
+		}
+	}
 }
 
 func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {

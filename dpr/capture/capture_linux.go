@@ -33,11 +33,16 @@ type Device struct {
 	ctx     context.Context // ends the Device's goroutines
 	stop    context.CancelCauseFunc
 	running panics.Group
+	log     *slog.Logger
+	lag     datapath.Lag
 
 	mu       sync.Mutex
 	services []dpr.Service
 	peers    []dpr.Peer
 }
+
+// maxListed is the room in each of the kernel's lists of flows. Unused room costs nothing.
+const maxListed = 1 << 20
 
 // Open installs the rules in the network namespace of the calling thread. They capture nothing before the first Read.
 // A host has one router, so Open fails while a node or another Device runs. On an error no rules are left behind.
@@ -53,7 +58,7 @@ func Open(cfg Config) (*Device, error) {
 		return nil, err
 	}
 	ctx, stop := panics.WithCancel(context.Background())
-	d := &Device{ctx: ctx, stop: stop}
+	d := &Device{ctx: ctx, stop: stop, log: cmp.Or(cfg.Logger, slog.Default())}
 	if err := d.open(cfg); err != nil {
 		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
 	}
@@ -81,18 +86,17 @@ func (d *Device) open(cfg Config) (err error) {
 		}
 		d.lock = lock
 	}
-	log := cmp.Or(cfg.Logger, slog.Default())
 	frontends := datapath.Frontends(cfg.Services)
 	d.network, err = network.Open(network.Config{
 		Node:       cmp.Or(cfg.Addr, frontends[0]),
 		Frontends:  frontends,
 		Interfaces: cfg.Interfaces,
-		Log:        log,
+		Log:        d.log,
 	})
 	if err != nil {
 		return err
 	}
-	d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, Log: log})
+	d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, MaxFlows: maxListed, Log: d.log})
 	if err != nil {
 		return err
 	}
@@ -156,7 +160,15 @@ func (d *Device) sendHeartbeats(ctx context.Context) {
 			seen = reads
 			d.kernel.Heartbeat()
 		}
+		d.lag.Check(time.Now(), d.log)
 	}
+}
+
+// FailOpen leaves new flows to the kernel for 750 ms, and all their packets after that. A [dpr.Router] calls it while it
+// cannot keep up, and the log then says so. It does not block.
+func (d *Device) FailOpen() {
+	d.lag.Record(time.Now())
+	d.kernel.FailOpen()
 }
 
 // Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the

@@ -6,9 +6,12 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -43,8 +46,28 @@ type host struct {
 	engine     *dpr.Engine
 	stack      *capture.Device
 	tun        io.Closer
+	tunName    string
+	log        lockedLog
 	dnsServers []net.PacketConn // one for each address
 	stalled    atomic.Bool      // the router holds on to the packets that it has read, and reads no more
+}
+
+// A lockedLog is a log that a test can read while it is written.
+type lockedLog struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (l *lockedLog) Write(b []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(b)
+}
+
+func (l *lockedLog) contains(words string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Contains(l.text.String(), words)
 }
 
 // A world has a client, a host a that redirects all flows, and a host b that serves them.
@@ -115,11 +138,12 @@ func (h *host) open() (*capture.Device, error) {
 		if err != nil {
 			return err
 		}
-		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services}); err != nil {
+		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services, Logger: slog.New(slog.NewTextHandler(&h.log, nil))}); err != nil {
 			device.Close()
 			return err
 		}
 		h.tun = device
+		h.tunName = device.Name
 		return nil
 	})
 	return d, err
@@ -205,7 +229,7 @@ func (w *world) requireHost(t *testing.T, want, network string, addr netip.Addr,
 	data := make([]byte, length)
 	rand.Read(data)
 	var got string
-	for range 5 { // the first datagram may only teach its sender the path's MTU
+	for range 5 { // a busy machine may answer late
 		if got = w.ask(network, addr, port, data); got != "" {
 			break
 		}
@@ -259,6 +283,17 @@ func TestAHungRouterFailsOpen(t *testing.T) {
 		w.requireHost(t, "a", "tcp", addr, webPort, 100)
 		w.requireHost(t, "a", "udp", addr, dnsPort, 4000)
 	}
+}
+
+func TestATUNThatIsSetDownComesUpAgain(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	redirected := w.dialAll(t, w.a, "b")
+	link, err := w.a.Netlink().LinkByName(w.a.tunName)
+	require.NoError(t, err)
+	require.NoError(t, w.a.Netlink().LinkSetDown(link))
+	w.resume(t, w.a)
+	requireSameHosts(t, redirected)
 }
 
 func TestServicesChange(t *testing.T) {

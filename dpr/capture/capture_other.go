@@ -24,6 +24,9 @@ func (d *Device) SetServices([]dpr.Service) error { return errUnsupported }
 // SetPeers returns an error.
 func (d *Device) SetPeers([]dpr.Peer) error { return errUnsupported }
 
+// FailOpen does nothing.
+func (d *Device) FailOpen() {}
+
 // Read returns an error.
 func (d *Device) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
 

@@ -18,9 +18,13 @@
 // engine does, once the serving host has left its snapshots. A client that only waits for a reply may hang until its own
 // timeout. So drain before the program ends, as examples/router does.
 //
-// The rules remember 65,536 UDP sessions of each IP version, and as many flows that have not had three datagrams in quick
-// succession. During a stall, this host's own server may get the datagrams of further flows. A UDP flow that begins
-// in the first 27 s of a stall stays here, even if the server fails. Only its fragmented datagrams reach the engine.
+// The rules also fail open if the program runs, but cannot keep up; see [dpr.FailOpener]. The kernel then serves this
+// host's new clients, and the log warns. The flows that the engine has go on, and balancing resumes within a few seconds
+// of the overload's end.
+//
+// A flow that begins without the engine stays here, even if the server fails. Only its fragmented datagrams reach the engine.
+// The rules remember about a million UDP sessions of each IP version, and as many flows that have not had three datagrams
+// in quick succession. During a stall or an overload, this host's own server may get the datagrams of further flows.
 //
 // Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
 package capture
@@ -46,8 +50,12 @@ type Config struct {
 	Addr netip.Addr
 	// Interfaces are those by which clients arrive. The default is those that have the services' addresses.
 	Interfaces []string
-	// Logger is told when another program breaks the rules, or a firewall blocks the TUN. The default is slog.Default().
+	// Logger is told when the router cannot keep up, when another program breaks the rules, or when a firewall
+	// blocks the TUN. The default is slog.Default().
 	Logger *slog.Logger
 }
 
-var _ dpr.Device = (*Device)(nil)
+var (
+	_ dpr.Device     = (*Device)(nil)
+	_ dpr.FailOpener = (*Device)(nil)
+)

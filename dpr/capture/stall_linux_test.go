@@ -48,7 +48,6 @@ func (w *world) dial(t *testing.T, network string, addr netip.Addr, length int) 
 func (w *world) dialAll(t *testing.T, entry *host, wantHost string) (all []*session) {
 	t.Helper()
 	for _, addr := range addrsOf(entry.Host) {
-		w.requireHost(t, wantHost, "udp", addr, dnsPort, 4000) // the client learns the path's MTU
 		all = append(all, w.dial(t, "tcp", addr, 1), w.dial(t, "udp", addr, 1), w.dial(t, "udp", addr, 4000))
 	}
 	for _, s := range all {

@@ -85,8 +85,8 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	if u.gro {
 		head[optionsOffset] = optionGRO
 	}
-	// Only packets that may be fragmented exceed the MTU here: IPv6 packets of up to 1280 bytes, and GSO packets whose
-	// datagrams allow fragments. A padded packet is a probe, and must arrive whole or not at all.
+	// Only two kinds of packet exceed the MTU here: IPv6 packets of up to 1280 bytes, and UDP datagrams that the engine
+	// leaves whole. A padded packet is a probe, and must arrive whole or not at all.
 	fragments := len(padding) == 0 && out.split.MaxLen() > to.mtu
 	if u.ignoresICMP && fragments != u.fragments {
 		u.flush()

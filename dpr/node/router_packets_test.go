@@ -5,6 +5,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
@@ -12,13 +15,15 @@ func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
 		now := time.Now()
 		n.sendHeartbeat(now)
 		require.Zero(t, s.failOpens)
-		n.lag.record(now)
-		n.sendHeartbeat(now.Add(failOpenFor - 1))
-		n.sendHeartbeat(now.Add(failOpenFor))
+		require.False(t, n.lag.Check(now, n.cfg.Logger))
+
+		var relief dpr.FailOpener = stack{router: n}
+		relief.FailOpen()
 		require.Equal(t, 1, s.failOpens)
-		require.True(t, n.lag.check(now.Add(failOpenFor+time.Second), n.cfg.Logger), "the repeats of the last SYNs stay, too")
+		require.NotZero(t, n.Status().LastBehind)
+		require.True(t, n.lag.Check(now.Add(time.Second), n.cfg.Logger), "the repeats of the last SYNs stay, too")
 		require.Contains(t, s.logged(), "router-behind")
-		require.False(t, n.lag.check(now.Add(serveLocallyFor), n.cfg.Logger))
+		require.False(t, n.lag.Check(time.Now().Add(datapath.LagMemory), n.cfg.Logger))
 		require.Contains(t, s.logged(), "router-keeps-up")
 	})
 }

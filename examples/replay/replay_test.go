@@ -143,10 +143,10 @@ func TestPolicies(t *testing.T) {
 	}
 }
 
-func TestADatagramThatIsTooBig(t *testing.T) {
-	big := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: make([]byte, 1460), DF: true})
-	lines := runReplay(t, "-policy", "send-to h2", pcap(t, layers.LinkTypeRaw, frame{0, big}))
-	requireWords(t, lines[0], "network", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1456")
+func TestADatagramThatIsTooLongStaysWhole(t *testing.T) {
+	datagram := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: make([]byte, 1460), DF: true})
+	lines := runReplay(t, "-policy", "send-to h2", pcap(t, layers.LinkTypeRaw, frame{0, datagram}))
+	requireWords(t, lines[0], "peer h2", "1488 bytes")
 }
 
 func TestWrongArguments(t *testing.T) {

@@ -31,6 +31,9 @@ type Config struct {
 	GracePeriod time.Duration
 	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
 	TakeoverLimit time.Duration
+	// MovesAddrs says that an address returns to its owner only when the owner's router moves it. A takeover then goes on
+	// while the owner is back without a router.
+	MovesAddrs bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
 	// SameLink reports whether standby could take over owner's addresses. It must not block.

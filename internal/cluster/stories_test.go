@@ -491,6 +491,22 @@ func TestHostComesBackWithoutRouter(t *testing.T) {
 	require.Equal(t, 1, s.counts[takeovers])
 }
 
+func TestStandbyForwardsUntilTheOwnersRouterMovesItsAddress(t *testing.T) {
+	s := newStory(t, 3, func(w *world) {
+		w.routed = true
+		w.movesAddrs = true
+	})
+	a := s.hosts[0]
+	isHandedBack := func() bool { return s.standbyOf(a) == nil }
+	s.powerOff(a)
+	s.runFor(5 * time.Second)
+	s.powerOn(a)
+	require.Equal(t, 2*time.Minute, s.timeUntil(2*time.Minute, isHandedBack))
+	s.startRouter(a)
+	require.Less(t, s.timeUntil(time.Minute, isHandedBack), 2*time.Second)
+	require.Equal(t, 1, s.counts[takeovers])
+}
+
 func TestTakeoverEnds(t *testing.T) {
 	for name, tt := range map[string]struct {
 		end   func(story, *host)

@@ -145,6 +145,8 @@ type world struct {
 
 	// routed says that addresses move by routes, so that hosts cannot hear who else has one.
 	routed bool
+	// movesAddrs says that an address returns to its owner only when the owner's router moves it.
+	movesAddrs bool
 
 	loss    int // the share of messages that are lost, in percent
 	delay   int // the longest delay of a message

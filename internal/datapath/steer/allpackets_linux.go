@@ -13,7 +13,7 @@ import (
 // These are the rules for Config.AllPackets. The engine then lists no flows, so while it stalls the rules must find out
 // by themselves which packets the kernel may have.
 //
-// TCP needs no list, since only resets do harm. The entry host's kernel resets the segments of a redirected connection.
+// During a stall, open TCP connections need no list, since only resets do harm. The entry host's kernel resets the segments of a redirected connection.
 // The serving host's kernel sends its segments untranslated, and the client resets those. Both kinds wait for
 // the engine, which knows whose they are. The rules for that must not ask whether the program stalls: a heartbeat may
 // come or lapse between a segment and its reset, or between two rules.
@@ -22,7 +22,10 @@ import (
 // addresses, and which the engine has delivered. A flow that is in both lists is served here, and one that is in neither
 // is new. One that has only arrived was redirected to a peer, and one that was only delivered comes from a peer.
 //
-// What the kernel begins during a stall must stay with it afterwards, so such flows are noted as bypassed.
+// What the kernel begins during a stall or an overload (Device.FailOpen) must stay with it afterwards, so such flows are
+// noted as bypassed. An engine that is behind gets relief only if their replies bypass it, too. But a client may dial a
+// peer and this host from one port, and the translated flow then has the same tuple as the bypassed one. So in an overload
+// no flow is bypassed whose tuple the engine has delivered: the engine gets it, and gives it another port.
 
 const (
 	listArrived   flowList = "udp_arrived"
@@ -30,16 +33,45 @@ const (
 	listBypassed  flowList = "udp_bypassed"
 )
 
+// A connList is a set of TCP connections, by their clients' tuples. A connection leaves it soon after its end, so that the
+// set needs room only for the open ones, however long an overload lasts.
+type connList struct {
+	set string
+	// idleTime is how long a connection stays after its last data.
+	idleTime time.Duration
+}
+
+var (
+	// The engine may yet find the first SYN of a bypassed connection in the TUN, and redirect that. So the connection must
+	// stay for longer than dpr.Timeouts.Embryonic. If it goes on after that, the engine gives its segments to this host.
+	connsBypassed = connList{set: "tcp_bypassed", idleTime: 5 * time.Minute}
+	// TCP's keepalives come after two hours, and do not count as data.
+	connsDelivered = connList{set: "tcp_delivered", idleTime: 2 * time.Hour}
+)
+
+const (
+	// handshakeTime is how long a connection stays in a connList before its first data. Forged SYNs stay no longer.
+	handshakeTime = 30 * time.Second
+	// closingTime is how long it stays after a FIN or a reset. Data in a half-closed connection renews it.
+	closingTime = 5 * time.Second
+)
+
+// add puts a connection into the list, for a time that its later segments may prolong.
+func (l connList) add(flow match, timeout time.Duration) match {
+	return addFlowFor(flow, l.set, timeout)
+}
+
+// addRenewals adds the rules by which the segments of a listed connection decide how long it stays.
+func (l connList) addRenewals(t *table, chain string, flow match) {
+	t.addRule(chain, hasAnyFlag(header.PSH), in(flow, l.set), flow, keepInSet(l.set, l.idleTime))
+	t.addRule(chain, hasAnyFlag(header.FIN|header.RST), in(flow, l.set), flow, keepInSet(l.set, closingTime))
+}
+
 // setAttached is filled if a copy has lately found the TUN, which goes when its program ends.
 const setAttached = "attached"
 
-const (
-	// maxPause takes the place of aliveTimeout. After this time the peers give up a silent host.
-	maxPause = 27 * time.Second
-	// bypassTime is how long a connection that the kernel has accepted stays away from the engine. The engine may yet
-	// find its first SYN in the TUN and redirect that, so this must be longer than dpr.Timeouts.Embryonic.
-	bypassTime = 5 * time.Minute
-)
+// maxPause takes the place of aliveTimeout. After this time the peers give up a silent host.
+const maxPause = 27 * time.Second
 
 // pause leaves a packet in the TUN's queue. If the program has ended, or has stalled for maxPause, the next rule applies.
 var pause = slices.Concat(alive, jump("pause"))
@@ -49,9 +81,12 @@ var pause = slices.Concat(alive, jump("pause"))
 func (r *ruleset) writeAllPackets(t *table) {
 	t.addSet(setAttached, nftables.TypeEtherType, dynamicSet, sizeAttr(signalSetSize))
 	for _, list := range []flowList{listArrived, listDelivered, listBypassed} {
-		t.addFlowList(list, t.tuple(), min(maxNoted, r.maxFlows), r.UDPTimeouts)
+		t.addFlowList(list, t.tuple(), r.maxFlows, r.UDPTimeouts)
 	}
-	for _, chain := range []string{"pause", "own_udp", "engines_udp"} {
+	for _, list := range []connList{connsBypassed, connsDelivered} {
+		t.addSet(list.set, t.tupleType(), dynamicSet, sizeAttr(r.maxFlows))
+	}
+	for _, chain := range []string{"pause", "own_udp", "bypassed_udp", "engines_udp"} {
 		t.addChain(chain)
 	}
 
@@ -60,6 +95,14 @@ func (r *ruleset) writeAllPackets(t *table) {
 	t.addRule("pause", in(heartbeatKey, setAttached), drop)
 	t.addRule("pause", setMark(0))
 	t.addRule("copies", leavesBy(r.tun), heartbeatKey, keepInSet(setAttached, FreshTimeout))
+}
+
+// writeAllDelivered adds the rules that note the flows which the engine delivers.
+func (t *table) writeAllDelivered() {
+	flow := t.tuple()
+	t.addRule("delivered", isUDP, listDelivered.note())
+	t.addRule("delivered", isSYN, notIn(flow, connsDelivered.set), connsDelivered.add(flow, handshakeTime))
+	connsDelivered.addRenewals(t, "delivered", flow)
 }
 
 // writeAllOwn adds the rules for packets to this host's addresses.
@@ -77,15 +120,19 @@ func (r *ruleset) writeAllOwn(t *table) {
 	t.addRule("own_fragments", tryCapture)
 
 	flow := t.tuple()
-	t.addRule("own_tcp", isSYN, stale, flow, keepInSet(setBypassed, bypassTime))
-	t.addRule("own_tcp", isSYN, fresh, flow, updateSet(dynsetDelete, setBypassed))
-	t.addRule("own_tcp", in(flow, setBypassed), accept)
+	t.addRule("own_tcp", isSYN, stale, connsBypassed.add(flow, connsBypassed.idleTime))
+	t.addRule("own_tcp", isSYN, fresh, failOpen, notIn(flow, connsDelivered.set), notIn(flow, connsBypassed.set),
+		connsBypassed.add(flow, handshakeTime))
+	connsBypassed.addRenewals(t, "own_tcp", flow)
+	t.addRule("own_tcp", in(flow, connsBypassed.set), accept)
 	t.addRule("own_tcp", hasAnyFlag(header.RST), pause) // the engine will know whose it is
 	t.addRule("own_tcp", tryCapture)
 
+	t.addRule("own_udp", failOpen, listArrived.lacks(flow), listDelivered.lacks(flow), goTo("bypassed_udp"))
 	t.addRule("own_udp", listBypassed.lacks(flow), goTo("engines_udp"))
-	t.addRule("own_udp", listBypassed.note())
-	t.addRule("own_udp", accept)
+	t.addRule("own_udp", goTo("bypassed_udp"))
+	t.addRule("bypassed_udp", listBypassed.note())
+	t.addRule("bypassed_udp", accept)
 	t.addRule("engines_udp", fresh, listArrived.note())
 	// The sessions that send before the first heartbeat are left to the engine, so that it can move them.
 	t.addRule("engines_udp", stale, alive, listArrived.lacks(flow), listBypassed.note())
@@ -101,7 +148,15 @@ func (r *ruleset) writeAllEgress(t *table) {
 	neverArrived := slices.Concat(listArrived.lacks(flow), listBypassed.lacks(flow))
 
 	t.addErrorRules("postrouting", "own_errors")
-	t.addRule("postrouting", knowsNoConnection, in(flow, setBypassed), accept) // the engine may think that a peer serves it
+	// The kernel has accepted a SYN of the engine, so the bypassed connection with that tuple is over.
+	t.addRule("postrouting", isSYNACK, fresh, in(flow, connsDelivered.set), flow, updateSet(dynsetDelete, connsBypassed.set))
+	connsDelivered.addRenewals(t, "postrouting", flow)
+	connsBypassed.addRenewals(t, "postrouting", flow)
+	t.addRule("postrouting", isTCP, in(flow, connsBypassed.set), accept)
+	// After an overload, the engine must learn of the bypassed UDP flows from their replies. Until then, a session keeps
+	// its tuple, while a short flow is probably over, and yields it to a translated one.
+	t.addRule("postrouting", isUDP, failOpen, in(flow, listBypassed.sessions()), accept)
+	t.addRule("postrouting", isUDP, failOpen, in(flow, listBypassed.shortFlows()), listDelivered.lacks(flow), accept)
 	for _, s := range r.Services {
 		isFromService := slices.Concat(protocol(byte(s.Proto)), fromPortOf(s))
 		t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, fresh, setMark(markSteal), accept)

@@ -151,6 +151,7 @@ var (
 	heartbeatKey = meta(expr.MetaKeyPROTOCOL)
 	fresh        = in(heartbeatKey, setFresh)
 	alive        = in(heartbeatKey, setAlive)
+	failOpen     = in(heartbeatKey, setFailOpen)
 	stale        = notIn(heartbeatKey, setFresh)
 
 	isTCP    = protocol(unix.IPPROTO_TCP)

@@ -140,10 +140,7 @@ func TestRepliesToDeliveredSessionsWaitInAStall(t *testing.T) {
 		session := at(a.client, 3000)
 		r.setHeartbeats(t, setFresh, setAlive)
 		for range flowstate.SessionDatagrams {
-			request := r.udp(session, server, 0)
-			_, err := r.Write(packets(request))
-			require.NoError(t, err)
-			require.Eventually(t, func() bool { return r.received(r.server, request) }, timeout, tick)
+			r.deliver(t, r.udp(session, server, 0))
 		}
 		r.setHeartbeats(t, setAlive)
 		r.expect(t, engine, r.server, r.udp(server, session, 0))

@@ -18,6 +18,8 @@ type measurement struct {
 	run  func(w *testbed, seconds float64) ([]float64, error)
 	udp  bool
 	wrk  bool // needs the program wrk
+	// onRequest says that the measurement runs only if -only names it.
+	onRequest bool
 }
 
 // The rows of the table.
@@ -27,6 +29,8 @@ const (
 	rowUpload1G   = "TCP upload at 1 Gbit/s, Gbit/s"
 	rowUploadCPU  = "TCP upload at 1 Gbit/s, CPU s per GB"
 	rowUDP        = "UDP, 64 bytes, kpps"
+	rowUDPFits    = "UDP, 1,400 bytes, kpps"
+	rowUDPTooLong = "UDP, 1,500 bytes, kpps"
 	rowHTTP       = "HTTP, keep-alive, requests/s"
 	rowHTTPErrors = "HTTP, keep-alive, errors per 1,000 requests"
 	rowHTTPConn   = "HTTP, one connection per request, requests/s"
@@ -46,7 +50,8 @@ var measurements = []measurement{
 	{name: "upload", rows: []string{rowUpload}, run: measureTransfer("upload")},
 	{name: "download", rows: []string{rowDownload}, run: measureTransfer("download")},
 	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit},
-	{name: "udp", rows: []string{rowUDP}, run: measureUDP, udp: true},
+	{name: "udp", rows: []string{rowUDP}, run: measureUDP(64), udp: true},
+	{name: "udplong", rows: []string{rowUDPFits, rowUDPTooLong}, run: measureUDP(1400, 1500), udp: true, onRequest: true},
 	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: measureKeepAlive, wrk: true},
 	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureConnections, wrk: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
@@ -97,8 +102,23 @@ func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
 	return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
 }
 
-// measureUDP sends as many datagrams as one core can, and counts how many arrive.
-func measureUDP(w *testbed, seconds float64) ([]float64, error) {
+// measureUDP measures the rate of datagrams for each length of their IP packets. The tunnel carries 1,400 bytes in one
+// packet, and 1,500 in fragments.
+func measureUDP(lengths ...int) func(*testbed, float64) ([]float64, error) {
+	return func(w *testbed, seconds float64) (rates []float64, err error) {
+		for _, length := range lengths {
+			kpps, err := w.floodWithDatagrams(length, seconds)
+			if err != nil {
+				return nil, err
+			}
+			rates = append(rates, kpps)
+		}
+		return rates, nil
+	}
+}
+
+// floodWithDatagrams sends as many datagrams as one core can, and counts how many arrive.
+func (w *testbed) floodWithDatagrams(length int, seconds float64) (kpps float64, err error) {
 	count := func() (uint64, error) {
 		b, err := w.callServer(w.serving, w.serving.Addr4(), cmdCount, 8)
 		if err != nil {
@@ -108,14 +128,14 @@ func measureUDP(w *testbed, seconds float64) ([]float64, error) {
 	}
 	before, err := count()
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
-	sum, err := w.runClient(clientRole{Action: "udp", Seconds: seconds})
+	sum, err := w.runClient(clientRole{Action: "udp", Seconds: seconds, Length: length})
 	if err != nil {
-		return nil, err
+		return 0, err
 	}
 	after, err := count()
-	return []float64{float64(after-before) / sum.Seconds / 1000}, err
+	return float64(after-before) / sum.Seconds / 1000, err
 }
 
 // wrkConnections is the number of connections that wrk keeps open.

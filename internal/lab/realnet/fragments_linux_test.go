@@ -4,10 +4,9 @@ import (
 	"bytes"
 	"context"
 	"io"
-	"maps"
 	"net"
 	"net/netip"
-	"slices"
+	"os/exec"
 	"testing"
 	"time"
 
@@ -17,6 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -45,6 +46,12 @@ func alwaysHealthy(netip.AddrPort) health.Check { return func(context.Context) e
 // the other's replies.
 func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	t.Helper()
+	return newUDPWorld(t, v6, antiSpoofing, func(b *host) { b.echoUDP(t) })
+}
+
+// newUDPWorld is newEchoWorld with a function that starts b's echo server.
+func newUDPWorld(t *testing.T, v6, antiSpoofing bool, serve func(b *host)) *world {
+	t.Helper()
 	w := newWorld(t, v6, "a", "b")
 	if antiSpoofing {
 		w.dropSpoofed(t)
@@ -52,7 +59,7 @@ func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	for name, to := range map[string]string{"a": "b", "b": ""} {
 		h := w.hosts[name]
 		if name == "b" {
-			h.echoUDP(t)
+			serve(h)
 		}
 		r := h.role(to)
 		cfg := r.config()
@@ -77,8 +84,7 @@ func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 }
 
 // mustRoundTrip sends a datagram with the given function, and returns the reply. Since c is connected, that
-// must come from the frontend. It retries as clients do, because the first reply is lost if it
-// exceeds the path MTU and may not be fragmented.
+// must come from the frontend. It retries as clients do.
 func mustRoundTrip(t *testing.T, c net.Conn, send func()) []byte {
 	t.Helper()
 	reply := make([]byte, dpr.MaxPacket)
@@ -137,85 +143,115 @@ func TestFragmentedDatagram(t *testing.T) {
 	})
 }
 
-// Long datagrams from ordinary sockets get through, too. IPv4 without DF is fragmented for the tunnel.
-// Others are lost until the entry host has told the client the MTU.
+// A long datagram and its reply get through at the first try, as without carom, and nobody is told of a narrow path. The
+// tunnel has the clients' version of IP, and the hosts have a firewall.
 func TestLongDatagrams(t *testing.T) {
 	t.Parallel()
-	cases := map[string]struct {
-		v6, df bool
-		size   int
-	}{
-		"IPv4, DF, one packet": {false, true, ethernet - 28},
-		"IPv4, one packet":     {false, false, ethernet - 28},
-		"IPv4, fragments":      {false, false, 3000},
-		"IPv4, very many":      {false, false, 40_000},
-		"IPv6, one packet":     {true, true, ethernet - 48},
-		"IPv6, fragments":      {true, true, 3000},
-		"IPv6, very many":      {true, true, 40_000},
-	}
-	for _, name := range slices.Sorted(maps.Keys(cases)) {
-		tt := cases[name]
-		for antiSpoofing, mode := range modeByAntiSpoofing {
-			t.Run(name+", "+mode.String(), func(t *testing.T) {
+	for _, name := range []string{"BPF", inUserspace + "ab"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
 				t.Parallel()
-				w := newEchoWorld(t, tt.v6, antiSpoofing)
-				c := w.dialEcho(t)
-				if !tt.v6 {
-					setDF(t, c.(*net.UDPConn), tt.df)
+				w := newEchoWorld(t, v6, antiSpoofing)
+				for _, h := range w.hosts {
+					h.loadSetupFirewall(t)
 				}
-				want := make([]byte, tt.size)
-				_, err := io.ReadFull(stream(int64(tt.size)), want)
-				require.NoError(t, err)
-				entry := w.hosts["a"]
-				if tt.df && antiSpoofing { // only the tunnel reduces the MTU
-					before := countTooBig(t, w.client, tt.v6) // a host without a server may have refused
-					_, err := c.Write(want)
-					require.NoError(t, err)
-					eventually(t, "the client is told", func() bool { return countTooBig(t, w.client, tt.v6) > before })
-					require.Equal(t, entry.node.Control().Status().Engine.Errors, countTooBig(t, w.client, tt.v6)-before)
-					require.ErrorIs(t, pendingError(t, c.(*net.UDPConn)), unix.EMSGSIZE)
-					if !tt.v6 { // the application has to send less
-						_, err := c.Write(want)
-						require.ErrorIs(t, err, unix.EMSGSIZE)
-						want = want[:ethernet-overhead(false)-28]
-					}
+				errorsBefore := countTooBig(t, w.client, v6) // a host without a server may have refused
+				longest := longestDatagram(v6)
+				for _, size := range []int{100, longest, 3000, 40_000} {
+					requireEchoes(t, w.dialEcho(t), size, 1)
 				}
-				errors := entry.node.Control().Status().Engine.Errors
-				got := mustRoundTrip(t, c, func() {
-					_, err := c.Write(want)
-					require.NoError(t, err)
-				})
-				require.True(t, bytes.Equal(reversed(want), got), "%d bytes", len(got))
-				require.Equal(t, errors, entry.node.Control().Status().Engine.Errors, "told once")
+				if !v6 {
+					c := w.dialEcho(t)
+					setOption(t, c, unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_DONT)
+					requireEchoes(t, c, longest, 1)
+				}
+				batched := w.dialEcho(t)
+				setOption(t, batched, unix.SOL_UDP, unix.UDP_SEGMENT, longest)
+				requireEchoes(t, batched, longest, 1)
+				requireEchoes(t, batched, longest, 10)
+
+				require.Equal(t, errorsBefore, countTooBig(t, w.client, v6))
+				for name, h := range w.hosts {
+					require.Zero(t, h.node.Control().Status().Engine.Errors, name)
+				}
 			})
-		}
+		})
 	}
 }
 
-// pendingError returns the error that the kernel has for a socket, and clears it.
-func pendingError(t *testing.T, c *net.UDPConn) error {
-	t.Helper()
-	raw, err := c.SyscallConn()
-	require.NoError(t, err)
-	var errno int
-	require.NoError(t, raw.Control(func(fd uintptr) {
-		errno, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_ERROR)
-	}))
-	require.NoError(t, err)
-	return unix.Errno(errno)
+// A server that sends a batch of long datagrams (GSO) reaches its client through the entry host.
+func TestLongRepliesInABatch(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"BPF", inUserspace + "ab"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			eachFamily(t, func(t *testing.T, v6 bool) {
+				t.Parallel()
+				const count = 10
+				size := longestDatagram(v6)
+				w := newUDPWorld(t, v6, true, func(b *host) {
+					server := b.replyFromDestination(t, echoPort, reversed)
+					setOption(t, server, unix.SOL_UDP, unix.UDP_SEGMENT, size)
+				})
+				c := w.dialEcho(t)
+				_, err := c.Write(make([]byte, count*size))
+				require.NoError(t, err)
+				require.NoError(t, c.SetReadDeadline(time.Now().Add(limit/6)))
+				for range count {
+					n, err := c.Read(make([]byte, dpr.MaxPacket))
+					require.NoError(t, err)
+					require.Equal(t, size, n)
+				}
+			})
+		})
+	}
 }
 
-// setDF sets or clears the DF bit on a socket's packets.
-func setDF(t *testing.T, c *net.UDPConn, df bool) {
-	t.Helper()
-	mode := unix.IP_PMTUDISC_DONT
-	if df {
-		mode = unix.IP_PMTUDISC_DO
+// longestDatagram returns the longest payload that an Ethernet carries in one packet.
+func longestDatagram(v6 bool) int {
+	if v6 {
+		return ethernet - header.IPv6Len - header.UDPLen
 	}
-	raw, err := c.SyscallConn()
+	return ethernet - header.IPv4Len - header.UDPLen
+}
+
+// requireEchoes writes the payloads of some equal datagrams in one call, and requires a reply to each.
+func requireEchoes(t *testing.T, c net.Conn, size, count int) {
+	t.Helper()
+	request := make([]byte, size)
+	_, err := io.ReadFull(stream(int64(size)), request)
 	require.NoError(t, err)
-	require.NoError(t, raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_MTU_DISCOVER, mode)
-	}))
+	_, err = c.Write(bytes.Repeat(request, count))
+	require.NoError(t, err)
+	require.NoError(t, c.SetReadDeadline(time.Now().Add(limit/6)))
+	reply := make([]byte, dpr.MaxPacket)
+	for i := range count {
+		n, err := c.Read(reply)
+		require.NoError(t, err, "datagram %d of %d, with %d bytes", i+1, count, size)
+		require.True(t, bytes.Equal(reversed(request), reply[:n]), "%d bytes of %d", n, size)
+	}
+}
+
+// loadSetupFirewall gives a host the rules of docs/SETUP.md, for the echo service.
+func (h *host) loadSetupFirewall(t *testing.T) {
+	t.Helper()
+	_, err := h.Run(exec.Command(skip.Without(t, "nft"), `table inet filter { chain input { type filter hook input priority filter; policy drop
+		ct state established,related accept
+		ct state invalid drop
+		iifname "lo" accept
+		meta l4proto { icmp, ipv6-icmp } accept
+		iifname "eth0" udp dport { 7, 6080, 6082 } accept
+		iifname "eth0" tcp dport 6080 accept
+	}; }`))
+	require.NoError(t, err)
+}
+
+// setOption sets an option of a UDP socket.
+func setOption(t *testing.T, c net.Conn, level, option, value int) {
+	t.Helper()
+	raw, err := c.(*net.UDPConn).SyscallConn()
+	require.NoError(t, err)
+	require.NoError(t, raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), level, option, value) }))
 	require.NoError(t, err)
 }

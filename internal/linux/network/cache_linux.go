@@ -83,9 +83,10 @@ func (h *Host) isRelevant(msg syscall.NetlinkMessage) bool {
 	switch msg.Header.Type {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		name := unix.ByteSliceToString(value(unix.IFLA_IFNAME))
-		index := int(nl.DeserializeIfInfomsg(msg.Data).Index)
+		link := nl.DeserializeIfInfomsg(msg.Data)
+		isTUN := link.Type == unix.ARPHRD_NONE // It may be the router's, under any name.
 		hasName := func(c Interface) bool { return c.Name == name }
-		return h.cache.hasLink(index) || slices.ContainsFunc(h.interfaces, hasName)
+		return isTUN || h.cache.hasLink(int(link.Index)) || slices.ContainsFunc(h.interfaces, hasName)
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR:
 		a := nl.DeserializeIfAddrmsg(msg.Data)
 		isLinkLocal := a.Family == unix.AF_INET6 && a.Scope == unix.RT_SCOPE_LINK

@@ -27,6 +27,26 @@ func TestPrices(t *testing.T) {
 	}
 }
 
+// The default policy tells a storm by the usual rate. Brokers that restart one after another must each cause one.
+func TestRateOfAStormDoesNotEcho(t *testing.T) {
+	var m Meter
+	m.Read(0, 0)
+	rate, _ := m.Read(1000, 500*ms)
+	require.EqualValues(t, 2000, rate)
+	rate, _ = m.Read(1000, time.Second)
+	require.Less(t, rate, 20.0)
+}
+
+// Ten clients a second often leave half a second empty.
+func TestRateOutlastsALullByChance(t *testing.T) {
+	var m Meter
+	for i := range 20 {
+		m.Read(uint64(5*i), time.Duration(i)*500*ms)
+	}
+	rate, _ := m.Read(5*19, 20*500*ms)
+	require.Greater(t, rate, 7.0)
+}
+
 func TestMeterFollowsItsClients(t *testing.T) {
 	var m Meter
 	var rate float64

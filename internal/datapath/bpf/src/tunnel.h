@@ -177,6 +177,16 @@ static __always_inline int carries_ip(struct gue *gue)
 	return gue->proto == IPPROTO_IPIP || gue->proto == IPPROTO_IPV6;
 }
 
+/* carries_ipv6_fragment tells whether the inner packet, which begins at off, is a fragment of IPv6. */
+static __always_inline int carries_ipv6_fragment(struct __sk_buff *skb, struct gue *gue, __u32 off)
+{
+	__u8 next;
+
+	if (gue->proto != IPPROTO_IPV6 || load_bytes(skb, off + offsetof(struct ipv6hdr, nexthdr), &next, sizeof(next)))
+		return 0;
+	return next == IPPROTO_FRAGMENT;
+}
+
 /* gue_decap validates and removes the outer headers of a packet, and parses the inner ones. It returns the
  * sender, or 0 and a verdict. */
 static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, struct packet *p, int *verdict)
@@ -207,6 +217,10 @@ static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, st
 		*verdict = drop(STAT_BAD_COOKIE);
 		return 0;
 	}
+	/* A datagram's long fragments do not fit the tunnel, so they come by the router's socket. Its short last fragment
+	 * must not overtake them. IPv4 needs no such rule, since the sending engine cuts its fragments to fit. */
+	if (carries_ipv6_fragment(skb, &gue, outer_len) && heartbeat_fresh(get_router()))
+		return 0;
 	if (p->ipv4 && gue.proto == IPPROTO_IPV6)
 		flags |= BPF_F_ADJ_ROOM_DECAP_L3_IPV6;
 	if (!p->ipv4 && gue.proto == IPPROTO_IPIP)
