@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // If a client has dialled an address in a prefix, the prefix's host is named.
@@ -33,6 +34,7 @@ func TestCallErrorsSayWhatToDo(t *testing.T) {
 	for _, tt := range []struct{ said, want error }{
 		{nil, nil}, {syscall.ECONNREFUSED, doctor.ErrNoRouter}, {context.DeadlineExceeded, errNoResponse}, {io.EOF, errClosed},
 		{errors.ErrUnsupported, errUnsupported}, {doctor.ErrNoRouter, doctor.ErrNoRouter},
+		{errors.Join(rpc.ErrUnderWay, context.DeadlineExceeded), errSlow},
 	} {
 		said := tt.said
 		if said != nil {

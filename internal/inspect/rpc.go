@@ -30,6 +30,7 @@ type procedure[Q, A any] struct {
 var (
 	errUnsupported = errors.New("its version of carom does not support this: upgrade it")
 	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
+	errSlow        = errors.New("it does not respond in time, although it has accepted the connection: its router is busy or hangs; try again, and see \"carom doctor\"")
 	errPanic       = errors.New("carom has failed to answer: the log says why")
 	// errClosed is for hosts that close the connection at once.
 	errClosed = errors.New("it closed the connection: it is busy, or has not heard of this host; try again, and see \"carom doctor\"")
@@ -102,6 +103,8 @@ func explainCallError(host string, err error) error {
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED): // the host's kernel replies, but no router listens
 		return fmt.Errorf("host %s: %w", host, doctor.ErrNoRouter)
+	case errors.Is(err, rpc.ErrUnderWay):
+		return fmt.Errorf("host %s: %w", host, errSlow)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("host %s: %w", host, errNoResponse)
 	case errors.Is(err, keygate.ErrRefused):

@@ -33,8 +33,9 @@ type Target struct {
 	Lane  Lane
 }
 
-// A Lane is a class of calls. Each lane has its own connections to a peer, and its own allowance of processor time
-// there. So calls that strangers can provoke do not delay those on which the cluster depends.
+// A Lane is a class of calls. Each lane has its own connections to a peer. The lanes whose calls strangers can provoke
+// also have an allowance of processor time there, so they do not delay the calls on which the cluster depends.
+// ClusterLane has none: a takeover must not wait because the last restart's syncs were expensive.
 type Lane uint8
 
 // The lanes.
@@ -44,6 +45,14 @@ const (
 	ProgramLane             // for the calls of the program around the router
 	numLanes
 )
+
+// maxResponse returns how many bytes a response may have.
+func (l Lane) maxResponse() int {
+	if l == ProgramLane {
+		return maxBody
+	}
+	return MaxListing
+}
 
 // maxErrorText is how many bytes of a handler's error are quoted to the caller.
 const maxErrorText = 4 << 10
@@ -92,7 +101,7 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
 
-// ErrUnderWay says that a call has missed its deadline, but has reached the host and goes on.
+// ErrUnderWay says that a call has missed its deadline, but has reached the host. So its port is open.
 var ErrUnderWay = errors.New("it accepts connections, but")
 
 // await runs exchange and waits for the result. If the deadline of ctx passes when the call already has a TCP
@@ -109,7 +118,7 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 		err     error
 	}
 	var connected atomic.Bool
-	work, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
+	work, cancel := context.WithTimeout(context.WithoutCancel(ctx), CallTimeout)
 	stop := context.AfterFunc(c.linkTo(to.Addr), cancel)
 	done := make(chan struct{})
 	new(panics.Group).Go(work, func() {
@@ -120,16 +129,21 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 	})
 	select {
 	case <-done:
+		if connected.Load() && errors.Is(result.err, context.DeadlineExceeded) {
+			return 0, nil, fmt.Errorf("%w: %w", ErrUnderWay, context.DeadlineExceeded)
+		}
 		return result.status, result.payload, result.err
 	case <-ctx.Done():
 	}
-	mayGoOn := connected.Load() && ctx.Err() != context.Canceled && to.Lane != ProgramLane
-	if !mayGoOn {
+	isUnderWay := connected.Load() && ctx.Err() != context.Canceled
+	if !isUnderWay || to.Lane == ProgramLane {
 		cancel()
 		<-done
-		return 0, nil, ctx.Err()
 	}
-	return 0, nil, fmt.Errorf("%w: %w", ErrUnderWay, ctx.Err())
+	if isUnderWay {
+		return 0, nil, fmt.Errorf("%w: %w", ErrUnderWay, ctx.Err())
+	}
+	return 0, nil, ctx.Err()
 }
 
 // exchange sends a request, and returns the status and body of the response. It sets connected once the request has a
@@ -149,9 +163,10 @@ func (c *Channel) exchange(ctx context.Context, to Target, path string, body []b
 		return 0, nil, err
 	}
 	defer res.Body.Close()
-	payload, err = io.ReadAll(io.LimitReader(res.Body, maxBody+1))
-	if len(payload) > maxBody {
-		err = fmt.Errorf("%s: the response has more than %d bytes", path, maxBody)
+	limit := to.Lane.maxResponse()
+	payload, err = io.ReadAll(io.LimitReader(res.Body, int64(limit)+1))
+	if len(payload) > limit {
+		err = fmt.Errorf("%s: the response has more than %d bytes", path, limit)
 	}
 	return res.StatusCode, payload, err
 }

@@ -38,19 +38,19 @@ func TestMemoryIsBoundedBeforeDecoding(t *testing.T) {
 		body string
 		fits bool
 	}{
-		"empty records":           {`{"records":[` + records + `]}`, false},
-		"nulls":                   {`{"records":[` + repeated("null", tooMany) + `]}`, false},
-		"values of a wrong type":  {`{"records":[` + repeated("0", tooMany) + `]}`, false},
-		"another spelling":        {`{"Text":"\\","R\u0045cord\u017f" : [` + records + `]}`, false},
-		"an embedded field":       {`{"Inner":[` + records + `]}`, false},
-		"pointers":                {`{"Pointers":[` + records + `]}`, false},
-		"a map":                   {`{"ByName":{` + repeated(`"a":{}`, tooMany) + `}}`, false},
-		"many short lists":        {`{"Nested":[` + repeated(`{"records":[{}]}`, tooMany) + `]}`, false},
-		"values of any type":      {`{"Any":[` + repeated("{}", 16*tooMany) + `]}`, false},
-		"fewer records":           {`{"records":[` + repeated("{}", tooMany/8) + `]}`, true},
-		"an unknown field":        {`{"later":[` + records + `]}`, true},
-		"a string":                {`{"Text":"\",\"records\":[` + records + `]"}`, true},
-		"the flows of a big sync": {`{"Clients":[` + repeated(`"1.1.1.1:1"`, 300_000) + `]}`, true},
+		"empty records":          {`{"records":[` + records + `]}`, false},
+		"nulls":                  {`{"records":[` + repeated("null", tooMany) + `]}`, false},
+		"values of a wrong type": {`{"records":[` + repeated("0", tooMany) + `]}`, false},
+		"another spelling":       {`{"Text":"\\","R\u0045cord\u017f" : [` + records + `]}`, false},
+		"an embedded field":      {`{"Inner":[` + records + `]}`, false},
+		"pointers":               {`{"Pointers":[` + records + `]}`, false},
+		"a map":                  {`{"ByName":{` + repeated(`"a":{}`, tooMany) + `}}`, false},
+		"many short lists":       {`{"Nested":[` + repeated(`{"records":[{}]}`, tooMany) + `]}`, false},
+		"values of any type":     {`{"Any":[` + repeated("{}", 16*tooMany) + `]}`, false},
+		"fewer records":          {`{"records":[` + repeated("{}", tooMany/8) + `]}`, true},
+		"an unknown field":       {`{"later":[` + records + `]}`, true},
+		"a string":               {`{"Text":"\",\"records\":[` + records + `]"}`, true},
+		"many addresses":         {`{"Clients":[` + repeated(`"1.1.1.1:1"`, 300_000) + `]}`, true},
 	} {
 		var got lists
 		err := decode([]byte(tt.body), &got)

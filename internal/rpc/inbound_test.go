@@ -52,8 +52,14 @@ func TestEveryCallIsCharged(t *testing.T) {
 		r.Header.Set(laneHeader, "200") // inventing lanes gains nothing
 		from := account{lane: numLanes - 1}
 		b.handleCall(httptest.NewRecorder(), r)
-		require.Equal(t, costFactor*callCost, b.limiter.charge(from, maxBurst))
-		b.limiter.charge(from, maxBurst)
+		useAllowance := func() (wait time.Duration) {
+			for range maxBurst / maxCharge {
+				wait = b.limiter.charge(from, maxCharge)
+			}
+			return wait
+		}
+		require.Equal(t, costFactor*callCost, useAllowance())
+		useAllowance()
 		w := httptest.NewRecorder()
 		b.handleCall(w, r)
 		require.Equal(t, http.StatusTooManyRequests, w.Code)
@@ -107,6 +113,6 @@ func TestRunWaitsForHandlers(t *testing.T) {
 		began := time.Now()
 		require.Error(t, b.Run(t.Context()))
 		require.True(t, ended)
-		require.Less(t, time.Since(began), callTimeout/2)
+		require.Less(t, time.Since(began), CallTimeout/2)
 	})
 }

@@ -14,6 +14,8 @@ const (
 	costFactor = 10
 	// maxBurst is how much an account may use at once. A host that has lost its state makes many calls at first.
 	maxBurst = time.Second
+	// maxCharge is the most that one call costs. The wait for it takes half of CallTimeout, so the next call can finish.
+	maxCharge = CallTimeout / 2 / costFactor
 	// callCost is what a call costs outside of its handler, in TLS and HTTP.
 	callCost = 100 * time.Microsecond
 	// Once there are sweepThreshold accounts, those that have their whole allowance left are forgotten.
@@ -43,7 +45,7 @@ func (l *cpuLimiter) charge(from account, d time.Duration) time.Duration {
 	if l.accounts[from] == nil {
 		l.accounts[from] = rate.NewLimiter(rate.Every(costFactor), int(maxBurst))
 	}
-	return l.accounts[from].ReserveN(time.Now(), int(min(d, maxBurst))).Delay()
+	return l.accounts[from].ReserveN(time.Now(), int(min(d, maxCharge))).Delay()
 }
 
 // wait waits until the account may call, or ctx is done.

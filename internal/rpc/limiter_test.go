@@ -55,6 +55,51 @@ func TestBusyCaller(t *testing.T) {
 	})
 }
 
+// The calls list a million flows. Each must finish, although its predecessors have used up the allowance.
+func TestExpensiveCallsFinish(t *testing.T) {
+	const work = 3 * time.Second
+	for lane, longest := range map[Lane]time.Duration{ClusterLane: work, ClientLane: CallTimeout, ProgramLane: CallTimeout} {
+		synctest.Test(t, func(t *testing.T) {
+			n := newNetwork()
+			a, _ := run(t, n.config("a", 1, ring(t, 1)))
+			cfg := n.config("b", 2, ring(t, 1))
+			cfg.Handler = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(work) })
+			b, _ := run(t, cfg)
+			b.measureCPU = func(f func()) time.Duration {
+				f()
+				return work
+			}
+			for range 10 {
+				began := time.Now()
+				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: lane}, "/", nil, nil))
+				require.LessOrEqual(t, time.Since(began), longest)
+			}
+		})
+	}
+}
+
+// Only the responses to a router's own calls may be long.
+func TestOnlyListingsMayBeLong(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		cfg := n.config("b", 2, ring(t, 1))
+		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			length, _ := strconv.Atoi(r.URL.Path[1:])
+			_, _ = w.Write(make([]byte, length))
+		})
+		run(t, cfg)
+		call := func(lane Lane, request any, length int) error {
+			return a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: lane}, "/"+strconv.Itoa(length), request, nil)
+		}
+		require.NoError(t, call(ClusterLane, nil, maxBody+1))
+		require.NoError(t, call(ClientLane, nil, maxBody+1))
+		require.ErrorContains(t, call(ProgramLane, nil, maxBody+1), "the response has more than")
+		require.ErrorContains(t, call(ClusterLane, nil, MaxListing+1), "the response has more than")
+		require.ErrorContains(t, call(ClusterLane, strings.Repeat("x", maxBody), 0), "too large")
+	})
+}
+
 // A user of a's host begins a thousand TLS handshakes. They cost a nothing, and b signs nothing.
 func TestHandshakesWithoutTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

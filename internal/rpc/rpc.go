@@ -50,23 +50,23 @@ type Config struct {
 	// Known reports whether a peer may connect from the address. It is called for each
 	// connection that has proved the key, and must not block.
 	Known func(netip.Addr) bool
-	// Handler handles calls. After 10 seconds their context is done. [CallerID] returns who calls. Bodies have at
-	// most 8 MiB. The same call may come twice. If a caller's lane keeps this host busy for more than a tenth of the
-	// time, or for more than a second at once, its next calls are delayed, but no others.
+	// Handler handles calls. After 10 seconds their context is done. [CallerID] returns who calls. Requests have at
+	// most 8 MiB. The same call may come twice. If a caller's ClientLane or ProgramLane keeps this host busy for more than
+	// a tenth of the time, the next calls in that lane are delayed, but no others.
 	Handler http.Handler
 	// Log gets messages about handlers that panic and, at debug level, about failed
 	// connections. Default slog.Default().
 	Log *slog.Logger
 }
 
+// CallTimeout limits the time for a TLS handshake, and that for a request and its response.
+const CallTimeout = 10 * time.Second
+
 const (
-	// callTimeout limits the time for a TLS handshake, and that for a request and its response.
-	callTimeout = 10 * time.Second
 	// idleTimeout is how long the called host keeps an idle connection. The caller closes it earlier, so that
 	// requests seldom arrive just as it ends.
 	idleTimeout = time.Minute
-	// maxHeader and maxBody are in bytes. A body has room for a list of tens of thousands of
-	// connections.
+	// maxHeader and maxBody are in bytes.
 	maxHeader = 4 << 10
 	maxBody   = 8 << 20
 	// maxConns limits the connections from one host to another, in each lane. With
@@ -75,6 +75,10 @@ const (
 	// maxInbound limits the connections from all hosts to this one.
 	maxInbound = 4096
 )
+
+// MaxListing replaces maxBody for the responses to a router's own calls. It has room for all flows of a table with
+// 1,048,576 entries. Requests stay small, so a host reads that much only if it has asked for it.
+const MaxListing = 64 << 20
 
 // A Channel makes and handles the calls of one host. Several goroutines may call its methods at once.
 type Channel struct {
@@ -132,8 +136,8 @@ func (c *Channel) newServer(ctx context.Context) *http.Server {
 		Handler:        http.HandlerFunc(c.handleCall),
 		TLSConfig:      &tls.Config{GetConfigForClient: c.configForCaller},
 		Protocols:      new(http.Protocols),
-		ReadTimeout:    callTimeout, // also limits the handshake
-		WriteTimeout:   callTimeout,
+		ReadTimeout:    CallTimeout, // also limits the handshake
+		WriteTimeout:   CallTimeout,
 		IdleTimeout:    idleTimeout,
 		MaxHeaderBytes: maxHeader,
 		ConnState:      c.trackConnState,
@@ -155,7 +159,7 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 			http.Error(w, "the handler panicked: see the log of that host", http.StatusInternalServerError)
 		}
 	}()
-	ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), CallTimeout)
 	defer cancel()
 	request, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody)) // so that the handler does not wait for the network
 	if err != nil {
@@ -165,7 +169,7 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 	r.Body = io.NopCloser(bytes.NewReader(request))
 	lane, _ := strconv.ParseUint(r.Header.Get(laneHeader), 10, 8)
 	from := account{caller: CallerID(r), lane: min(Lane(lane), numLanes-1)} // an unknown lane counts as the last
-	if c.limiter.wait(ctx, from) != nil {
+	if from.lane != ClusterLane && c.limiter.wait(ctx, from) != nil {
 		http.Error(w, "this host makes too many calls", http.StatusTooManyRequests)
 		return
 	}

@@ -101,12 +101,12 @@ func TestHandlerErrors(t *testing.T) {
 			{"/explain", nil, "control: host b at 203.0.113.2:6081: /explain: no such service: www"},
 			{"/newer", nil, "control: host b at 203.0.113.2:6081: /newer: 404: unsupported operation"},
 			{"/panic", nil, "control: host b at 203.0.113.2:6081: /panic: the handler panicked: see the log of that host"},
-			{"/slow", nil, "control: host b at 203.0.113.2:6081: context deadline exceeded"},
+			{"/slow", nil, "control: host b at 203.0.113.2:6081: it accepts connections, but: context deadline exceeded"},
 			{"/long", nil, "control: host b at 203.0.113.2:6081: /long: the response has more than 8388608 bytes"},
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
 			{"/read", strings.Repeat("x", maxBody+1-len(`""`)), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
-			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.request, new(any))
+			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: ProgramLane}, tt.path, tt.request, new(any))
 			require.EqualError(t, err, tt.want)
 		}
 		synctest.Wait()
