@@ -22,6 +22,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
@@ -133,11 +134,11 @@ func (m *scriptedPeer) randomJSON() any {
 	case 1:
 		return []netip.Addr{m.addr(), m.addr()}
 	case 2:
-		return [][2]netip.AddrPort{{m.addrPort(), m.addrPort()}, {m.addrPort(), m.addrPort()}}
+		return flowsync.Keys{{Client: m.addrPort(), Frontend: m.addrPort()}, {Client: m.addrPort(), Frontend: m.addrPort()}}
 	case 3:
 		return map[string]any{"frontends": []netip.Addr{m.addr()}, "flows": []map[string]any{
-			{"proto": m.pick(256), "clients": []netip.AddrPort{m.addrPort()}, "frontend": m.addrPort(), "state": m.pick(256)},
-			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "frontend": "192.0.2.1:80", "state": flowstate.Established},
+			{"proto": m.pick(256), "keys": flowsync.Keys{{Client: m.addrPort(), Frontend: m.addrPort()}}, "state": m.pick(256)},
+			{"proto": dpr.TCP, "keys": flowsync.Keys{{Client: netip.MustParseAddrPort("192.0.2.99:1024"), Frontend: netip.MustParseAddrPort("192.0.2.1:80")}}, "state": flowstate.Established},
 		}}
 	case 4:
 		return map[string]any{"web": []uint64{1, 2, uint64(m.pick(256)) << 56}}

@@ -108,7 +108,7 @@ func (r *router) takeLeave(ctx context.Context) {
 	// A peer may have failed to reset its clients. So this host forgets its peers, and makes each of these clients send
 	// a packet. That packet is no longer forwarded, and this host replies to it with a reset.
 	r.locked(r.forgetPeers)
-	r.flows.Solicit(servedByPeers)
+	r.flows.SolicitOnce(context.WithoutCancel(ctx), servedByPeers)
 	if len(servedByPeers) > 0 {
 		time.Sleep(resetTime)
 	}

@@ -17,10 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
-
-// syncTimeout is how long one sync may take, apart from its travel time. Ten thousand connections take a tenth of a second.
-const syncTimeout = 2 * time.Second
 
 // travelTime returns how much longer a call may take because of the way to a peer.
 func (r *router) travelTime(peer string) time.Duration {
@@ -70,7 +68,10 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 		e.FreeAddrs, e.OK = r.standby.ProbeAddrs(ctx, r.view.Load().own, *host)
 	case cluster.Sync:
 		var response syncResponse
-		response, e.OK = r.syncWith(ctx, host, request.Addrs, held)
+		e.OK, e.IsPortOpen = r.whilePortIsOpen(ctx, host, func(ctx context.Context) (ok bool) {
+			response, ok = r.syncWith(ctx, host, request.Addrs, held)
+			return ok
+		})
 		e.Records = response.Records
 		e.Hears = response.Hears
 	case cluster.QueryFlows:
@@ -84,10 +85,43 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 	return e
 }
 
+// portCheckDelay is how long a sync may take before its peer's port is checked. Most are over by then.
+const portCheckDelay = cluster.SyncPatience / 4
+
+// whilePortIsOpen makes a call, which may take long if the peer has many flows. But a firewall or a broken network must not
+// keep it for all that time. So it is cancelled after cluster.SyncPatience unless the peer accepts a new connection.
+// If the call fails, isPortOpen tells the two causes apart.
+func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call func(context.Context) bool) (ok, isPortOpen bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	failed := make(chan struct{})
+	var checking panics.Group
+	checking.Go(ctx, func() {
+		select {
+		case <-ctx.Done():
+			return
+		case <-failed:
+		case <-time.After(portCheckDelay):
+		}
+		pinging, endPing := context.WithTimeout(ctx, cluster.SyncPatience-portCheckDelay+r.travelTime(host.ID))
+		defer endPing()
+		responded, refused := r.channel.Ping(pinging, host.Node)
+		isPortOpen = responded && !refused
+		if !isPortOpen {
+			cancel()
+		}
+	})
+	if ok = call(ctx); ok {
+		cancel()
+	} else {
+		close(failed)
+	}
+	checking.Wait()
+	return ok, isPortOpen
+}
+
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
 func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, syncTimeout+r.travelTime(host.ID))
-	defer cancel()
 	out := r.view.Load().cluster
 	request := syncRequest{Frontends: frontends, Held: held, Records: out.SyncRecords(time.Now())}
 	for i := range out.Peers {
@@ -101,9 +135,11 @@ func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends [
 	if len(frontends) == 0 {
 		return response, true
 	}
-	r.mu.Lock() // so that the kernel knows each peer that the engine knows
-	defer r.mu.Unlock()
-	return response, r.flows.Install(host.ID, response.Flows, frontends)
+	// Between rounds, the kernel knows each peer that the engine knows. Install takes too long to hold up the rounds.
+	var peer dpr.PeerID
+	r.locked(func() { peer = r.engine.Control().PeerID(host.ID) })
+	isInstalled := r.flows.Install(host.ID, response.Flows, frontends)
+	return response, isInstalled && peer == r.engine.Control().PeerID(host.ID)
 }
 
 // An inbox queues the input of the loop. Several goroutines may call its methods at once.

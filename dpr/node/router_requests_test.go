@@ -43,8 +43,8 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		require.NoError(t, n.Reconfigure(cfg))
 		kernel.flows = []dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}
 		n.flows.Install("b", []flowsync.Group{
-			{GroupKey: flowsync.GroupKey{Proto: dpr.TCP, Frontend: at[1], State: flowstate.Closing}, Clients: at[:1]},
-			{GroupKey: flowsync.GroupKey{Proto: dpr.UDP, Frontend: at[2], State: flowstate.UDPFlow}, Clients: at[:1]},
+			{GroupKey: flowsync.GroupKey{Proto: dpr.TCP, State: flowstate.Closing}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[1]}}},
+			{GroupKey: flowsync.GroupKey{Proto: dpr.UDP, State: flowstate.UDPFlow}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[2]}}},
 		}, ips("192.0.2.1"))
 		all, err := n.Connections()
 		require.NoError(t, err)

@@ -138,8 +138,8 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	return response, err
 }
 
-// maxSyncDelay is how late a response to a sync may be, so that it still arrives in time.
-const maxSyncDelay = syncTimeout * 3 / 4
+// maxSyncDelay is how late a response to a sync may be, so that a takeover still waits for it.
+const maxSyncDelay = cluster.SyncPatience * 3 / 4
 
 // awaitUDPMove waits until this host, too, has found a peer unreachable, and has taken its UDP flows away. The peer's
 // standby announces the addresses only after its syncs. If that came first, its server would get the datagrams that this

@@ -58,6 +58,10 @@ type wiring struct {
 	peersChanged bool               // the peers have changed so that the pickers must be rebuilt in this round
 	shared       map[netip.Addr]int // the frontends that peers have too, each with the MTU of their tunnels
 
+	// The loop does these in the background; see startResets.
+	unsolicited []dpr.FlowKey // the connections whose clients are to be solicited
+	aborts      []*abort      // those that are not over
+
 	applied datapath.State // the last state that the datapath has accepted
 	failed  bool           // the datapath may have parts of another state than applied
 	refused []netip.Addr   // addresses of other hosts that could not be captured
@@ -102,9 +106,7 @@ func (w *wiring) refuse(services []dpr.Service, why error) error {
 // could not be wired. Either step may cause the error, so w.failed records whether the datapath has refused.
 func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	lost, peersErr := w.wirePeers(s, v)
-	// Solicit prompts the clients of lost connections to send a packet, which is answered with a reset. That must come
-	// last, when the datapath has stopped forwarding their packets.
-	defer w.flows.Solicit(lost)
+	w.unsolicited = append(w.unsolicited, lost...)
 
 	holds, released := w.listHolds(s, v.cluster)
 	next := datapath.State{
@@ -132,7 +134,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	}
 	w.failed = false
 	w.applied = next
-	w.flows.EndHolds(released, v.cluster.Hold)
+	w.unsolicited = append(w.unsolicited, w.flows.EndHolds(released, v.cluster.Hold)...)
 	return peersErr
 }
 
@@ -192,6 +194,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	if err != nil {
 		return nil, err
 	}
+	w.forgetEndedAborts()
 	// If the peers have changed, updatePeers has cleared routesValid and peersApplied.
 	routes := w.routes
 	if !w.routesValid {
@@ -208,7 +211,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	return lost, err
 }
 
-// updatePeers computes w.peers again if anything has changed that they depend on. It resets the connections to
+// updatePeers computes w.peers again if anything has changed that they depend on. It notes an abort for the
 // frontends that no host has any more, and returns the connections whose serving host is gone.
 func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	reported, dead := listPeers(v.cluster)
@@ -226,8 +229,7 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 
 	// The lost connections and the orphans are found by comparing with w.peers, so that is replaced only afterwards.
 	lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
-	owners, orphans := w.listOwnersAndOrphans(s, peers, reported)
-	w.flows.Abort(owners, orphans)
+	w.noteOrphans(w.listOwnersAndOrphans(s, peers, reported))
 
 	w.setup = s
 	w.own = v.own
@@ -417,7 +419,7 @@ func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 	}
 	list = slices.Concat(routers, dead)
 	w.giveToStandbys(list)
-	return list, len(routers)
+	return w.addOrphans(list), len(routers)
 }
 
 // giveToStandbys moves the frontends that peers have taken over from their owners to those peers. A standby is the entry

@@ -73,6 +73,8 @@ type Input struct {
 	NearUntil map[string]time.Time
 	// Lossy are the IDs of the peers whose paths lose many probes. Probes show that much sooner than reports do.
 	Lossy []string
+	// TravelTime is how much longer a call may take because of the way to the farthest peer.
+	TravelTime time.Duration
 }
 
 // Output is the state that the host should have, and the I/O to start. It is never changed, so any
@@ -151,6 +153,7 @@ func (m *Machine) Step(in Input) *Output {
 		m.handleEvent(&in.Events[i])
 	}
 	m.countCalls()
+	m.sync.patience = SyncPatience + in.TravelTime
 
 	m.detectFailures(listened)
 	m.pingLate(in.Awaited)

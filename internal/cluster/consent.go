@@ -38,9 +38,8 @@ func (m *Machine) askForConsent() {
 	m.wakeAt(m.now.Add(m.cfg.Period / 2))
 	asked := 0
 	for _, p := range m.peers {
-		isRetriedAnyway := !p.sync.failingSince.IsZero()
 		wasJustAsked := m.since(p.sync.lastRecords) < m.cfg.Period
-		if p.state != Alive || isRetriedAnyway || wasJustAsked {
+		if p.state != Alive || wasJustAsked || m.isStalled(p) { // A stalled peer is being asked anyway.
 			continue
 		}
 		m.request(p, Sync, nil)

@@ -51,6 +51,8 @@ type Peer struct {
 	HasStandby bool
 	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
 	SyncFailed bool
+	// SyncSlow says that SyncFailed is set although its port is open.
+	SyncSlow bool
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover
 	// HandedBack lists the addresses that this host has just given back to it, and whose packets may still come here.
@@ -275,6 +277,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		LastReport: p.lastReport,
 		HasStandby: hasStandby,
 		SyncFailed: p.sync.failed,
+		SyncSlow:   p.sync.failed && p.sync.isPortOpen,
 		Takeover:   p.takeover.Takeover,
 		HandedBack: m.listHandedBack(p),
 		Far:        p.far,

@@ -63,6 +63,8 @@ type Event struct {
 	OK bool
 	// Refused says for Ping that no router runs there, and for Verify that another one does.
 	Refused bool
+	// IsPortOpen says for a Sync without a response that the peer accepts connections.
+	IsPortOpen bool
 	// Pinned says for Verify that the flows that the host serves for others outlive its router.
 	Pinned bool
 	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel

@@ -17,6 +17,11 @@ import (
 // settlePeriods is the time after which a peer is synced with again, for the handshakes that were under way.
 const settlePeriods = 2
 
+// SyncPatience is how long a takeover waits for a peer's response to a sync, apart from its travel time. The sync goes on
+// after that, since a long list of flows takes longer, and a second attempt would be no faster. The packets of the
+// peer's flows are held meanwhile.
+const SyncPatience = 2 * time.Second
+
 // A flowSync says since when this host may lack flows, whichever peer serves them.
 type flowSync struct {
 	dirtyAt      time.Time // when a flow could last begin unnoticed, on any peer
@@ -25,6 +30,8 @@ type flowSync struct {
 	holdUntil    time.Time // packets are held until then, since a rival has just returned
 	lastFlows    time.Time // the latest of the peers' lastFlows
 	offlineSince time.Time // since when it lacks its node address; zero while it has it
+
+	patience time.Duration // SyncPatience, with the travel time
 }
 
 // A peerSync is the state of the syncs with one peer.
@@ -35,6 +42,7 @@ type peerSync struct {
 	lastRecords  time.Time // when the last successful sync of any kind was sent; each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
 	failed       bool      // requests have failed for so long that no packets wait for them
+	isPortOpen   bool      // the peer accepted connections when the last sync failed
 }
 
 // stepSync requests the syncs that are due, and decides at which addresses packets are held.
@@ -99,6 +107,20 @@ func (p *peer) pauseSyncs() {
 	}
 	p.calls[Sync].failures = 0
 	p.calls[Sync].notBefore = time.Time{}
+}
+
+// isStalled reports whether a takeover should go on without a peer, since its syncs fail or its response is overdue.
+func (m *Machine) isStalled(p *peer) bool {
+	if !p.sync.failingSince.IsZero() {
+		return true
+	}
+	c := &p.calls[Sync]
+	if !m.isInFlight(c) {
+		return false
+	}
+	due := c.sent.Add(m.sync.patience)
+	m.wakeAt(due)
+	return !m.now.Before(due)
 }
 
 // settledAt returns when the handshakes have ended that were under way at dirtyAt.
@@ -179,6 +201,7 @@ func (m *Machine) reclaimAddrs(sent time.Time) {
 func (m *Machine) handleSync(p *peer, e *Event) {
 	s := &p.sync
 	m.backOff(&p.calls[Sync], e.OK)
+	s.isPortOpen = e.IsPortOpen
 	switch {
 	case e.OK:
 		if len(e.Addrs) > 0 {

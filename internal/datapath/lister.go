@@ -28,8 +28,9 @@ type request struct {
 
 // A listing has the flows of several requests.
 type listing struct {
-	flows []dpr.FlowRecord
-	err   error
+	flows    []dpr.FlowRecord
+	err      error
+	isShared bool // more than one request has it
 }
 
 // ServedFlows returns what d.ServedFlows does, from a listing that began after the call: an older one may lack a flow
@@ -41,6 +42,9 @@ func (l *FlowLister) ServedFlows(ctx context.Context, d Datapath, peers, own []n
 	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
 	if err != nil {
 		return nil, err
+	}
+	if !shared.isShared { // A copy of a million flows would take as long as their listing.
+		return shared.flows, shared.err
 	}
 	var flows []dpr.FlowRecord
 	for i := range shared.flows {
@@ -88,7 +92,7 @@ func (l *FlowLister) listForAll(d Datapath) {
 		close(l.running)
 		l.running = nil
 	}()
-	shared := new(listing)
+	shared := &listing{isShared: len(batch) > 1}
 	l.runUnlocked(func() { shared.flows, shared.err = d.ServedFlows(dedupAddrs(peers), dedupAddrs(own)) })
 	for _, r := range batch {
 		r.listing = shared

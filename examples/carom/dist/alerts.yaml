@@ -38,6 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the router does not keep up or gets no packets, and redirects nothing"
+      # The table "flows-after-takeover" counts the flows that a host would need room for as a standby.
       - alert: CaromTableFilling
         expr: carom_table_usage_ratio >= 0.75
         for: 1m

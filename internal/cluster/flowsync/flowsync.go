@@ -9,12 +9,9 @@
 package flowsync
 
 import (
-	"encoding/json"
 	"log/slog"
-	"net/netip"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
@@ -57,13 +54,14 @@ type Syncer struct {
 
 	sent, resolved, gone, received, aborted atomic.Uint64
 
-	// mu guards the rest. Its holder may call the engine, the datapath and replies, but calls no peer.
-	mu        sync.Mutex
-	queues    map[dpr.PeerID]*queue
-	synced    map[string]bool // the peers that have ever listed their flows to this router
-	held      Keys            // the connections whose packets the current holds have dropped
-	repeats   Keys            // the connections whose clients are solicited once more
-	solicited time.Time
+	// installing admits one peer's list at a time, since the engine compares the lists' UDP flows. It comes before mu.
+	installing sync.Mutex
+
+	// mu guards the rest. Its holder may call the engine and the datapath, but calls no peer.
+	mu     sync.Mutex
+	queues map[dpr.PeerID]*queue
+	synced map[string]bool // the peers that have ever listed their flows to this router
+	held   Keys            // the connections whose packets the current holds have dropped
 }
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.
@@ -87,28 +85,4 @@ func (s *Syncer) Stats() QueryStats {
 		Gone:     s.gone.Load(),
 		Received: s.received.Load(),
 	}
-}
-
-// Keys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter
-// than an object.
-type Keys []dpr.FlowKey
-
-// MarshalJSON implements json.Marshaler.
-func (q Keys) MarshalJSON() ([]byte, error) {
-	pairs := make([][2]netip.AddrPort, len(q))
-	for i, key := range q {
-		pairs[i] = [2]netip.AddrPort{key.Client, key.Frontend}
-	}
-	return json.Marshal(pairs)
-}
-
-// UnmarshalJSON implements json.Unmarshaler.
-func (q *Keys) UnmarshalJSON(text []byte) error {
-	var pairs [][2]netip.AddrPort
-	err := json.Unmarshal(text, &pairs)
-	*q = make(Keys, len(pairs))
-	for i, pair := range pairs {
-		(*q)[i] = dpr.FlowKey{Client: pair[0], Frontend: pair[1]}
-	}
-	return err
 }

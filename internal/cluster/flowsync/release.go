@@ -72,8 +72,8 @@ func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 		return
 	}
 	for _, g := range released {
-		for _, client := range g.Clients {
-			if flow := (dpr.FlowKey{Client: client, Frontend: g.Frontend}); mayMove(flow) {
+		for _, flow := range g.Flows {
+			if mayMove(flow) {
 				s.engine.Control().UnbindFlow(flow, host)
 			}
 		}
@@ -122,8 +122,8 @@ func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r Release
 			}
 			unserved := bound[peer.ID]
 			for _, g := range served {
-				for _, client := range g.Clients {
-					delete(unserved, dpr.FlowKey{Client: client, Frontend: g.Frontend})
+				for _, flow := range g.Flows {
+					delete(unserved, flow)
 				}
 			}
 			for flow := range unserved {

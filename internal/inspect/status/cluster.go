@@ -39,6 +39,9 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 			s.Unreachable = append(s.Unreachable, p.ID)
 		case p.SyncFailed:
 			s.SyncFailed = append(s.SyncFailed, p.ID)
+			if p.SyncSlow {
+				s.SyncSlow = append(s.SyncSlow, p.ID)
+			}
 		}
 		switch p.Presumed {
 		case cluster.Dead:

@@ -45,6 +45,9 @@ type machine struct {
 	drain     node.Drain   // what its routers start with, as the command's do after a drain
 	killed    atomic.Bool  // its router is ending, and sends no more reports
 
+	listingTime atomic.Int64 // how long its kernel takes to list its flows, as if they were very many
+	abortTime   atomic.Int64 // how long it takes to reset connections
+
 	mu      sync.Mutex
 	router  *routerDatapath // nil while none runs
 	node    *node.Node

@@ -1,0 +1,179 @@
+package memnet
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// These tests have few connections, but kernels that are as slow, or tables that are as full, as with a million.
+
+// awaitTakeover returns how long it takes until a machine has taken over another, or the limit.
+func (c *testbed) awaitTakeover(limit time.Duration) time.Duration {
+	began := time.Now()
+	for ; time.Since(began) < limit; time.Sleep(50 * time.Millisecond) {
+		for _, m := range c.machines {
+			m.mu.Lock()
+			proxies := len(m.proxied) > 0
+			m.mu.Unlock()
+			if proxies {
+				return time.Since(began)
+			}
+		}
+	}
+	return limit
+}
+
+// setListingTime changes how long all kernels take to list their flows.
+func (c *testbed) setListingTime(d time.Duration) {
+	for _, m := range c.machines {
+		m.listingTime.Store(int64(d))
+	}
+}
+
+func TestSlowListingsSurviveARestartAndADeath(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	var takeover time.Duration
+	log := requireSurvival(t, func(c *testbed, a *machine) {
+		c.servedBy(a, c.machines[1:]...)
+		c.setListingTime(3 * time.Second)
+		for _, m := range c.machines {
+			m.stopRouter()
+			m.startRouter()
+			time.Sleep(4 * time.Second)
+		}
+		time.Sleep(15 * time.Second)
+		a.powerOff()
+		takeover = c.awaitTakeover(time.Minute)
+		time.Sleep(35 * time.Second)
+	})
+	require.Less(t, takeover, 5*time.Second, log)
+	require.NotContains(t, log, "does not respond to queries")
+}
+
+// The peer reports, but never finishes a listing. It delays a takeover by 2 s, and its port is not blamed.
+func TestAPeerWhoseListingHangs(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	var takeover time.Duration
+	var slow []string
+	log := requireSurvival(t, func(c *testbed, a *machine) {
+		c.setListingTime(40 * time.Second)
+		a.powerOff()
+		takeover = c.awaitTakeover(time.Minute)
+		time.Sleep(25 * time.Second)
+		slow = c.standby().node.Control().Status().SyncSlow
+		c.setListingTime(0)
+		time.Sleep(20 * time.Second)
+	})
+	require.Less(t, takeover, 5*time.Second, log)
+	require.Len(t, slow, 1, log)
+	require.Contains(t, log, "give its router more processor time")
+	require.NotContains(t, log, "open its TCP port")
+}
+
+// Without a standby, the peers reset the connections that were dialled at a dead host. They go on working meanwhile.
+func TestALongAbortHoldsUpNothing(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	var deadDuring []string
+	var orphan *session
+	var ended string
+	runTestbed(t, func(_ *machine, cfg *node.Config) { cfg.NoTakeover = true }, func(c *testbed) {
+		a, b := c.machines[0], c.machines[1]
+		c.servedBy(a, b)
+		orphan = c.sessions[len(c.sessions)-1]
+		b.abortTime.Store(int64(15 * time.Second))
+		a.powerOff()
+		time.Sleep(30 * time.Second)
+		c.machines[2].stopRouter()
+		c.machines[2].startRouter()
+		time.Sleep(5 * time.Second)
+		deadDuring = b.node.Control().Status().Dead
+		c.servedBy(b, c.machines[2])
+		time.Sleep(10 * time.Second)
+		b.abortTime.Store(0)
+		orphan.mu.Lock()
+		defer orphan.mu.Unlock()
+		ended = orphan.broken
+	})
+	require.Equal(t, []string{"a"}, deadDuring)
+	require.Contains(t, ended, "reset", "the reset must still come from the dead host's address")
+}
+
+// runTestbed runs a scenario on three hosts that have joined, and returns their log.
+func runTestbed(t *testing.T, configure func(*machine, *node.Config), scenario func(*testbed)) (log string) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestbed(t, 3)
+		c.configure = configure
+		c.run(func() {
+			time.Sleep(5 * time.Second)
+			scenario(c)
+		})
+		log = c.log.text.String()
+	})
+	return log
+}
+
+// Each table has 50 entries. A standby would have to add the 10 flows that the owner redirects to the third host.
+func TestAStandbyWarnsBeforeItLacksRoom(t *testing.T) {
+	for name, tt := range map[string]struct {
+		maxFlows          int
+		noTakeover, warns bool
+	}{
+		"little room": {maxFlows: 76, warns: true},
+		"enough room": {maxFlows: 128},
+		"no takeover": {maxFlows: 76, noTakeover: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			logtest.Expect(t, "table-filling")
+			log := runTestbed(t, func(_ *machine, cfg *node.Config) {
+				cfg.MaxFlows = tt.maxFlows
+				cfg.NoTakeover = tt.noTakeover
+				cfg.Services[0].Policy = new(policies.RoundRobin)
+			}, func(c *testbed) {
+				for range 30 {
+					for _, m := range c.machines {
+						c.open(m, 'e')
+					}
+					time.Sleep(10 * time.Millisecond)
+				}
+				time.Sleep(5 * time.Second)
+			})
+			require.Equal(t, tt.warns, strings.Contains(log, "max_flows"), log)
+			require.Equal(t, tt.warns, strings.Contains(log, "if this host took over a peer"), log)
+		})
+	}
+}
+
+func TestAStandbyDropsTheOwnersFlowsAfterTheHandBack(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	var before, during, after int
+	requireSurvival(t, func(c *testbed, a *machine) {
+		for range 5 {
+			c.servedBy(a, c.machines[1:]...)
+		}
+		countEntries := func() (n int) {
+			for _, m := range c.machines[1:] {
+				n += m.node.Control().Status().Tables[flowcount.Flows].Used
+			}
+			return n
+		}
+		time.Sleep(2 * time.Second)
+		before = countEntries()
+		restore := c.begin(&event{Kind: linkLost}, a)
+		time.Sleep(5 * time.Second)
+		during = countEntries()
+		restore()
+		time.Sleep(8 * time.Second)
+		after = countEntries()
+	})
+	require.Greater(t, during, before)
+	require.Equal(t, before, after)
+}
