@@ -24,6 +24,7 @@ type event struct {
 	do                func(c *faultCluster) error
 	seconds           int  // roughly until its connections have recovered, so that long events can start first
 	hosts             int  // 0 means four
+	maxFlows          int  // 0 means the routers' default
 	short             bool // part of the short form, too
 	permanent         bool // hosts, addresses or paths do not return before they are given up
 	removesAddress    bool // an address is removed, and nobody has to reset its connections

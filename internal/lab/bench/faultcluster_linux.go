@@ -30,6 +30,7 @@ type faultCluster struct {
 	pins           string        // a BPF file system, with a folder for each host
 	firstIsRemoved atomic.Bool   // the first frontend is gone, so new connections dial the others
 	clockOffset    time.Duration // for routers that start now
+	maxFlows       int
 	containerCount int
 	servers        []faultServer // by host
 
@@ -46,7 +47,7 @@ type faultCluster struct {
 // newFaultCluster creates a cluster, and waits until each host redirects to all others. After an error
 // nothing is left behind.
 func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster, err error) {
-	c := &faultCluster{o: o, udpSchedule: newUDPSchedule(o.pause)}
+	c := &faultCluster{o: o, maxFlows: e.maxFlows, udpSchedule: newUDPSchedule(o.pause)}
 	family := 0
 	if o.ipv6 || e.ipv6 {
 		family = 1
@@ -165,7 +166,7 @@ func (c *faultCluster) startServerProcesses(i int) (err error) {
 func (c *faultCluster) router(i int) *routerRole {
 	r := &routerRole{
 		ID: c.Hosts[i].Name(), Addr: c.nodeAddrs[i], Frontends: c.frontends[i : i+1], Policy: "rr",
-		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip, LogsWarnings: true,
+		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip, LogsWarnings: true, MaxFlows: c.maxFlows,
 	}
 	if c.o.userspace {
 		r.Userspace = &userspaceRouter{}

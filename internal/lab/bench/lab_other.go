@@ -17,6 +17,8 @@ func runWeb(context.Context, *options) error { return errLinux }
 
 func runFaults(context.Context, *options) (*report, error) { return nil, errLinux }
 
+func runMillion(context.Context, *options) (*report, error) { return nil, errLinux }
+
 func runIdle(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runBindings(context.Context, *options) (*report, error) { return nil, errLinux }

@@ -8,6 +8,7 @@
 //	go run ./internal/lab/bench -restart  for how long a router's restart lets clients wait
 //	go run ./internal/lab/bench -soak     millions of connections, to find leaks
 //	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
+//	go run ./internal/lab/bench -million  a million connections while routers restart, and a host dies and returns
 //	go run ./internal/lab/bench -web      web clusters under load, compared with other ways to balance it
 //
 // Two more measure persistence:
@@ -42,7 +43,7 @@ type options struct {
 	lab, soak, faults     bool
 	instructions, memory  bool
 	rewrite, web          bool
-	restart               bool
+	restart, million      bool
 	scenarios, out, from  string
 	rounds, pairs         int
 	seconds, cores        float64
@@ -70,6 +71,7 @@ func parseOptions() *options {
 	flag.BoolVar(&o.restart, "restart", false, "measure for how long a router's restart lets clients wait")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
+	flag.BoolVar(&o.million, "million", false, "open a million connections, restart each router, and let a host die and return; the kernel needs 9 GB")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
 	flag.StringVar(&o.scenarios, "scenarios", "examples/simulate/scenarios/web-*.json", "scenario files of the web clusters")
 	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
@@ -96,15 +98,15 @@ func parseOptions() *options {
 		return nil
 	})
 	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -restart compare its routers with those of this one")
-	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), or that stay open during -lab (none)")
+	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), of -million (1,000,000), or that stay open during -lab (none)")
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
-	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
+	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults and -million")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
-	flag.Func("datapath", "for the faults, -idle and -bindings, bpf (the default) or userspace", func(name string) error {
+	flag.Func("datapath", "for the faults, -million, -idle and -bindings, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")
 		}
@@ -164,6 +166,8 @@ func run(ctx context.Context, o *options) error {
 		measure = runSoak
 	case o.faults:
 		measure = runFaults
+	case o.million:
+		measure = runMillion
 	case o.web:
 		return runWeb(ctx, o)
 	default:

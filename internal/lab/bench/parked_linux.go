@@ -27,6 +27,8 @@ const (
 	parkedPerProcess = 2000
 	// parkedPerAddr stays below half of the ports, beyond which Linux is slow to find a free one.
 	parkedPerAddr = 14 * parkedPerProcess
+	// firstParkingNumber is the last byte of the first address from which they dial.
+	firstParkingNumber = 210
 	// checksAtOnce is how many connections a process checks at a time, so that the checks go at the routers' pace. A
 	// flood would overflow a TUN's queue, and so would each wave of retransmissions.
 	checksAtOnce = 50
@@ -40,7 +42,7 @@ func (c *cluster) park(all parkingRole) (children []*launch.Child, err error) {
 		part := all
 		part.To = to
 		// The measurements need the ports of the client's first address.
-		number := 210 + len(children)*parkedPerProcess/parkedPerAddr
+		number := firstParkingNumber + len(children)*parkedPerProcess/parkedPerAddr
 		if part.From, err = c.addClientAddr(number, to[0].Is6()); err != nil {
 			return nil, err
 		}
