@@ -80,10 +80,10 @@ func (m *Meter) Read(served uint64, now time.Duration) (rate float64, meanWait t
 	return rate, meanWait
 }
 
-// highestMean returns the highest mean of a Poisson distribution that is compatible with a count: the count lies three
+// highestMean returns the highest mean of a Poisson distribution that is compatible with a count: the count lies two
 // standard deviations below it.
 func highestMean(count float64) float64 {
-	const deviations = 3
+	const deviations = 2
 	root := deviations/2.0 + math.Sqrt(deviations*deviations/4.0+count)
 	return root * root
 }
