@@ -55,6 +55,10 @@ const (
 	// flagAwaitsData marks the NAT entry of a persistent service's connection from its SYN-ACK to its server's first data.
 	// No reply is predicted meanwhile, since that data proves the client.
 	flagAwaitsData
+	// flagSentTwice marks a UDP flow whose client has sent a second datagram.
+	flagSentTwice
+	// flagSession marks a UDP flow whose client has sent a third datagram. Unlike the count for the load, it outlasts pauses.
+	flagSession
 )
 
 // hasFlags reports whether an entry has all of some flags.
@@ -180,6 +184,16 @@ func (f udpFlow) clientIdle(now uint32) time.Duration {
 // A UDP flow has no late packets, so that flag's bit says whether the server has replied.
 func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }
 func (f udpFlow) recordReply()   { f.SetFlags(flagLatePacket) }
+
+// recordFurtherRequest notes a client's datagram that is not its first.
+func (f udpFlow) recordFurtherRequest() {
+	if hasFlags(f.Entry, flagSentTwice) {
+		f.SetFlags(flagSession)
+	}
+	f.SetFlags(flagSentTwice)
+}
+
+func (f udpFlow) isSession() bool { return hasFlags(f.Entry, flagSession) }
 
 // isNewID reports whether a QUIC ID is to be recorded, because its hash or the period differs from the last one.
 func (f udpFlow) isNewID(hash uint32, period uint8) bool {

@@ -13,8 +13,6 @@ import (
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/flow/flowcount"
-	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
@@ -88,13 +86,6 @@ func (t *flowTable) rawMapCall(command uintptr, key *datapathFlowKey, f *datapat
 }
 
 var errNoRoomForUDP = errors.New("bpf: the rest of the map is for TCP")
-
-// udpUsage returns how many UDP flows are lasting, and how many may be.
-func (t *flowTable) udpUsage() flowcount.Usage {
-	udp := int(t.udp.Load())
-	limit := flowstate.MaxLastingUDP(int(t.entries.MaxEntries()), int(t.total.Load())-udp)
-	return flowcount.Usage{Used: min(udp, limit), Limit: limit}
-}
 
 // hasRoomForUDP reports whether another UDP flow may be added. Anybody can forge them, and the map evicts nothing. So
 // beyond half of the map, they must leave an eighth free for the next TCP connections.

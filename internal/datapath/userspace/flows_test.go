@@ -96,7 +96,7 @@ func TestShortFlowsTakeExactlyTheFreeRoom(t *testing.T) {
 
 	// The router freezes, and the kernel serves many short flows meanwhile.
 	for i := range uint16(maxFlows) {
-		kernel.shortFlows[flow(100+i)] = time.Minute
+		kernel.shortFlows[flow(100+i)] = 20 * time.Second
 	}
 	d.wasAway.Store(true)
 	d.adoptAnswered()

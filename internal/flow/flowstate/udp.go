@@ -32,6 +32,18 @@ func OfUDP(datagrams int) State {
 // the other half keeps new flows coming.
 func MaxLastingUDP(maxFlows, tcpFlows int) int { return (maxFlows - tcpFlows + 1) / 2 }
 
+// RoomToLast returns up to how many lasting UDP flows another one may become lasting. limit is that of MaxLastingUDP.
+// isSession says that its client has sent SessionDatagrams in all, with whatever pauses. Any other flow is a lookup.
+//
+// A lookup may be a session that is quiet after one exchange, so it lasts while there is plenty of room. But a name
+// server's lookups would fill any table, so they leave half of the limit to sessions.
+func RoomToLast(limit int, isSession bool) int {
+	if isSession {
+		return limit
+	}
+	return (limit + 1) / 2
+}
+
 // UDPTimeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
 type UDPTimeouts struct{ New, Flow time.Duration }
 
