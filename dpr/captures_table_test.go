@@ -48,7 +48,7 @@ func captureRuns() map[string][]captureRun {
 
 // Real connections. The engine passes the server's packets back to the kernel.
 var connectionCaptures = map[string][]captureRun{
-	// The client repeats the SYN after a second, with another timestamp.
+	// The client retransmits the SYN after a second, with another timestamp.
 	"tcp_syn_retransmit_ts_vlan": {{
 		service: captureService(dpr.TCP, 80, "10.38.251.147"),
 		verdicts: "ffpffppfpfpfpfpfpfpfppfpfppppfpppppfpfpppffpppppppppffpfpfpp" +

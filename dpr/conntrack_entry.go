@@ -16,7 +16,7 @@ import (
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
 //	udpFlow   serving host     tag of its QUIC ID        some bits for each udpField
 //	fragment  route.peer       -                         route.nat
-//	template  hash of a host   the time of its last use  its version
+//	binding  hash of a host   the time of its last use  its version
 
 func stateOf(e *flowtable.Entry) flowstate.State { return flowstate.State(e.Class()) }
 
@@ -234,33 +234,33 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 	}
 }
 
-// A template is an entry of the templateTable, or nil. Its host is a choice.Candidate's Hash, and its flags are the
+// A binding is an entry of the bindingTable, or nil. Its host is a choice.Candidate's Hash, and its flags are the
 // length of the client's QUIC IDs, or 0. Times are on the engine's clock.
-type template struct{ entry *flowtable.Entry }
+type binding struct{ entry *flowtable.Entry }
 
-// isProven reports whether there is a template that holds for the whole cluster; see classUnproven.
-func (t template) isProven() bool { return t.entry != nil && t.entry.Class() != classUnproven }
+// isProven reports whether there is a binding that holds for the whole cluster; see classUnproven.
+func (t binding) isProven() bool { return t.entry != nil && t.entry.Class() != classUnproven }
 
-func (t template) host() uint32    { return t.entry.Peer() }
-func (t template) version() uint32 { return t.entry.Word }
-func (t template) idLen() uint8    { return uint8(t.entry.Flags()) }
+func (t binding) host() uint32    { return t.entry.Peer() }
+func (t binding) version() uint32 { return t.entry.Word }
+func (t binding) idLen() uint8    { return uint8(t.entry.Flags()) }
 
-func (t template) setHost(host, version uint32) {
-	t.entry.Bind(host, t.entry.Seq())
+func (t binding) setHost(host, version uint32) {
+	t.entry.Assign(host, t.entry.Seq())
 	t.entry.Word = version
 }
 
 // setIDLen ignores an unknown length.
-func (t template) setIDLen(n uint8) {
+func (t binding) setIDLen(n uint8) {
 	if n != 0 {
 		t.entry.ClearFlags(0xff)
 		t.entry.SetFlags(uint16(n))
 	}
 }
 
-func (t template) setLastUse(at time.Duration) { t.entry.SetSeq(uint32(at.Milliseconds())) }
+func (t binding) setLastUse(at time.Duration) { t.entry.SetSeq(uint32(at.Milliseconds())) }
 
-// idleTime is negative while the template is dated ahead.
-func (t template) idleTime(now time.Duration) time.Duration {
+// idleTime is negative while the binding is dated ahead.
+func (t binding) idleTime(now time.Duration) time.Duration {
 	return time.Duration(int32(uint32(now.Milliseconds())-t.entry.Seq())) * time.Millisecond
 }

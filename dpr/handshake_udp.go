@@ -15,7 +15,7 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	}
 	entry := r.lockFlow(&j, flowtable.NoHint)
 	defer j.shard.Unlock()
-	b := r.findBinding(&j, entry)
+	b := r.findAssignment(&j, entry)
 	if b.Peer == ThisHost {
 		return true // An earlier error has made the flow leave the peer.
 	}
@@ -28,6 +28,6 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 		return false
 	}
 	r.engine.refusals.store(hash, refused, r.now)
-	r.binder.unbindFlow(&j, b)
+	r.assigner.unbindFlow(&j, b)
 	return true
 }

@@ -22,8 +22,8 @@ type callState struct {
 	// balancer belongs to the locked flow's service, and places new flows. It is loaded once for each packet, since a
 	// decision that mixed two snapshots could find no host at all during a failover.
 	balancer *balancer
-	// lastBinding is where findBinding puts its result, which would otherwise be allocated.
-	lastBinding binding
+	// lastAssignment is where findAssignment puts its result, which would otherwise be allocated.
+	lastAssignment assignment
 }
 
 // A job is a packet between its passes.
@@ -54,16 +54,16 @@ func (c *callState) lockFlow(j *job, hint uint32) (entry *flowtable.Entry) {
 // await calls a Steering or an Offload, which may wait, with the job's shard unlocked. Only the job's own flow waits.
 func (j *job) await(call func()) { j.shard.Await(j.key, call) }
 
-// A binding says who serves a flow, wherever that is stored.
-type binding struct {
+// An assignment says who serves a flow, wherever that is stored.
+type assignment struct {
 	FlowRecord
 	entry *flowtable.Entry // nil if the flow is offloaded or unknown
 }
 
-// findBinding returns the binding of a client's packet, whose entry may be nil. Unknown flows are this host's, and
+// findAssignment returns the assignment of a client's packet, whose entry may be nil. Unknown flows are this host's, and
 // closed. The result is valid until the next call.
-func (c *callState) findBinding(j *job, entry *flowtable.Entry) *binding {
-	b := &c.lastBinding
+func (c *callState) findAssignment(j *job, entry *flowtable.Entry) *assignment {
+	b := &c.lastAssignment
 	b.FlowRecord = flowRecordOf(j)
 	b.entry = nil
 
@@ -104,15 +104,17 @@ func (c *callState) isDirect(j *job) bool {
 	if slices.Contains(c.balancer.HandedBack, frontend) {
 		return true
 	}
-	return c.meansOwner(j) && !slices.Contains(c.balancer.TakenOver, frontend)
+	return c.isDirectClient(j) && !slices.Contains(c.balancer.TakenOver, frontend)
 }
 
-// meansOwner reports whether a flow's client means the very host whose address it has dialled, as a monitoring system
+// isDirectClient reports whether a flow's client means the very host whose address it has dialled, as a monitoring system
 // or a database's replica does.
-func (c *callState) meansOwner(j *job) bool { return c.view.meansOwner(c.balancer, j.key.Client) }
+func (c *callState) isDirectClient(j *job) bool {
+	return c.view.isDirectClient(c.balancer, j.key.Client)
+}
 
-// meansOwner is callState.meansOwner for a client of the service that has a balancer.
-func (v *view) meansOwner(b *balancer, client [2]uint64) bool {
+// isDirectClient is callState.isDirectClient for a client of the service that has a balancer.
+func (v *view) isDirectClient(b *balancer, client [2]uint64) bool {
 	addr := bytes16(client)
 	isFromPeer := b.PeersAreDirect && v.isPeerAddr(&addr)
 	return isFromPeer || b.listsAsDirect(addrOf(client))

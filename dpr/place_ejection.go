@@ -70,7 +70,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 		// This trial takes the usual way, since the relay may work where that does not.
 		canTry := func(ejection *choice.Ejection, peer PeerID) bool {
 			if ejection.Kind == choice.NoCompletion {
-				return !pl.mayBeGuest(j, peer) // a guest's handshake would be relayed
+				return !pl.mayBeBridgedClient(j, peer) // a guest's handshake would be relayed
 			}
 			return ejection.Kind == choice.ServerFails
 		}

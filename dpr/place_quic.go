@@ -10,7 +10,7 @@ import (
 
 // A QUIC connection becomes a new flow when its client's port or address changes. If a NAT has done that, the
 // connection ID stays the same. So the entry host records the IDs in the client's short headers; the server issues most
-// of them encrypted. A client that moves on purpose takes a new ID, and is found by its persistence template.
+// of them encrypted. A client that moves on purpose takes a new ID, and is found by its persistence binding.
 //
 // A short header does not say how long its ID is (RFC 8999, section 5.2), and some servers begin all IDs alike. So the
 // length is taken from the flow's last long header.
@@ -109,16 +109,16 @@ func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkno
 	return false
 }
 
-// noteQUICHandshake updates the template of a client that has sent a short header, which follows the handshake. If the
+// noteQUICHandshake updates the binding of a client that has sent a short header, which follows the handshake. If the
 // service has a twin, only this moves the client to its substitute.
 func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
-	slot := pl.lockTemplate(j)
+	slot := pl.lockBinding(j)
 	defer slot.Unlock()
 	if slot.entry == nil {
 		return
 	}
 	slot.setIDLen(idLen)
-	if pl.balancer.twin == nil || pl.balancer.IgnoresTemplates || pl.isDirect(j) {
+	if pl.balancer.twin == nil || pl.balancer.IgnoresBindings || pl.isDirect(j) {
 		return
 	}
 	hasLeftItsHost := !pl.isHeldByTCP(slot.host()) && !pl.isAwaited(pl.balancer.findHash(slot.host()))
@@ -137,10 +137,10 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	}
 
 	// The client's address leads to a host even if the ID is new.
-	slot := pl.lockTemplate(j)
+	slot := pl.lockBinding(j)
 	defer slot.Unlock()
 	if slot.entry != nil {
-		host, found = pl.findBoundHost(j, slot.template)
+		host, found = pl.findBoundHost(j, slot.binding)
 		j.idLen = slot.idLen()
 	}
 
@@ -164,14 +164,14 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	return host, found
 }
 
-// findBoundHost returns the host of a client's template, and whether that host can go on with the client's connection.
-func (pl placer) findBoundHost(j *job, t template) (host PeerID, canGoOn bool) {
+// findBoundHost returns the host of a client's binding, and whether that host can go on with the client's connection.
+func (pl placer) findBoundHost(j *job, t binding) (host PeerID, canGoOn bool) {
 	c := pl.balancer.findHash(t.host())
 	if c == nil {
 		return NoPeer, false
 	}
 	host = pl.view.ids[c.ID]
-	isOutOfBounds := host == NoPeer || pl.balancer.IgnoresTemplates
+	isOutOfBounds := host == NoPeer || pl.balancer.IgnoresBindings
 	if c.ID != "" && isOutOfBounds {
 		return NoPeer, false
 	}

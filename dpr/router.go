@@ -177,7 +177,7 @@ const (
 	// since a device may filter some out.
 	longBatch = maxBatch * 3 / 4
 	// maxBacklog is how long a device may go without being drained. A storm of returning clients needs balancing most,
-	// and their wait does little harm until they repeat their SYNs.
+	// and their wait does little harm until they retransmit their SYNs.
 	maxBacklog = time.Second
 	// A backlog within floodMemory of the last one is taken for the same flood, and may last only maxFloodBacklog.
 	floodMemory     = 5 * time.Second

@@ -66,22 +66,22 @@ func TestCountsPerHost(t *testing.T) {
 	}
 }
 
-// Besides the heirs, only those hosts ping a late peer at once whose clients wait for the verdict.
+// Besides the failover peers, only those hosts ping a late peer at once whose clients wait for the verdict.
 func TestWhoPingsALatePeerAtOnce(t *testing.T) {
 	const (
-		hosts = 5
-		heirs = 3
-		all   = hosts - 1
+		hosts         = 5
+		failoverPeers = 3
+		all           = hosts - 1
 	)
 	for name, tt := range map[string]struct {
 		boundTo string // the host to which each host has bound a client; empty without persistence
 		backup  []string
 		want    int
 	}{
-		"a plain service":                 {want: heirs},
+		"a plain service":                 {want: failoverPeers},
 		"clients may be bound to it":      {boundTo: "h1", want: all},
 		"it is the last primary host":     {backup: []string{"h2", "h3", "h4", "h5"}, want: all},
-		"another primary host is serving": {backup: []string{"h3", "h4", "h5"}, want: heirs},
+		"another primary host is serving": {backup: []string{"h3", "h4", "h5"}, want: failoverPeers},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -110,8 +110,8 @@ func TestWhoPingsALatePeerAtOnce(t *testing.T) {
 
 // bindClient binds a client of this host to a serving host, if the service has persistence.
 func (h *fleetHost) bindClient(to string) {
-	template := choice.Template{Client: netip.MustParseAddr("203.0.113.1"), Host: uint32(reports.HashHost(to))}
-	h.router.Engine().Control().MergeTemplates("web", slices.Values([]choice.Template{template}), time.Now())
+	binding := choice.Binding{Client: netip.MustParseAddr("203.0.113.1"), Host: uint32(reports.HashHost(to))}
+	h.router.Engine().Control().MergeBindings("web", slices.Values([]choice.Binding{binding}), time.Now())
 }
 
 // fillTable takes one cluster through all changes in turn, since forming is the dearest of them.
@@ -128,7 +128,7 @@ func (f *fleet) fillTable(table *countTable) {
 	table.add("pings a second when idle", idle.pings, 0)
 	table.addCalls("a second when idle", idle, 0)
 
-	// A restart costs about two calls for each host whose heir the restarted one is. Those are three on average, but
+	// A restart costs about two calls for each host whose failover peer the restarted one is. Those are three on average, but
 	// up to nine among 64, so one restart says little.
 	const restarts = 4
 	restart := f.measure(func() {

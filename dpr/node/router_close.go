@@ -16,7 +16,7 @@ import (
 // carom takes no part in a server's stop, so a router that ends waits for no connection. Node.Close has these steps:
 //
 //  1. The router finds out which servers end with it (beginClose), and its last report tells the peers.
-//  2. It takes leave of its peers (takeLeave). It leaves the redirected connections to the next router, and resets them
+//  2. It takes leave of its peers (leaveCluster). It leaves the redirected connections to the next router, and resets them
 //     only if none could adopt them.
 //  3. It closes its parts. The datapath stays in the kernel if something still needs it.
 
@@ -78,9 +78,9 @@ func (r *router) resetRedirected(ctx context.Context) (ended int) {
 	return ended
 }
 
-// takeLeave is step 2: the last work of a router that can still forward packets and respond to its peers.
+// leaveCluster is step 2: the last work of a router that can still forward packets and respond to its peers.
 // Every router that ends in an orderly way comes here, also after the failure of a part.
-func (r *router) takeLeave(ctx context.Context) {
+func (r *router) leaveCluster(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, r.leaveTimeout())
 	defer cancel()
 	peers := listAlive(r.view.Load().cluster)

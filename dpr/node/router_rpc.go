@@ -60,7 +60,7 @@ func (r *router) handleCalls(mux *http.ServeMux) {
 		return r.flows.Release(ctx, r.view.Load().own, request)
 	})
 	rpc.Handle(mux, flowsync.PathListUDP, r.flows.ListUDP)
-	r.templates.HandleCalls(mux)
+	r.bindings.HandleCalls(mux)
 	if r.cfg.inspector != nil {
 		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, r.cfg.inspector.PeerHandler()))
 	}

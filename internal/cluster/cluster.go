@@ -65,7 +65,7 @@ type Input struct {
 	// NoTakeover, too.
 	NoNewTakeover bool
 	// Awaited are the IDs of the peers whose clients wait until the peer is back or unreachable, as UDP flows and bound
-	// clients do. Until then, this host pings these peers as often as their heirs do.
+	// clients do. Until then, this host pings these peers as often as their failover peers do.
 	Awaited []string
 	// Far says by ID whether a peer is at another site. A peer that is left out stays as it was, or is near at first.
 	Far map[string]bool
@@ -126,7 +126,7 @@ type Machine struct {
 	// stall is the last interval in which a step was overdue: from the step before it until the socket was read.
 	stall struct{ from, to time.Time }
 
-	self      reports.Member // what this host's reports say, as far as that decides who is an heir
+	self      reports.Member // what this host's reports say, as far as that decides who is a failover peer
 	handovers uint32         // how many takeovers this router has announced
 	peers     []*peer        // sorted by ID
 	underWay  [peerCalls]int // how many requests of each kind are in flight

@@ -179,7 +179,7 @@ func (m *Machine) checkSilence(p *peer) {
 	if servesNoFlows && silenceAtLastPing >= m.cfg.DeadAfter {
 		d.dead = true
 		p.diedAt = m.now
-		// The heirs come to the same verdict by themselves, so nobody needs to tell them.
+		// The failover peers come to the same verdict by themselves, so nobody needs to tell them.
 		m.spreadDeparture(p, false)
 		// No standby could act without a quorum, so the time in which one may step in begins only after that.
 		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout)
@@ -225,7 +225,7 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
-// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is no heir, or
+// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is no failover peer, or
 // if its router has just started.
 func (m *Machine) presumedStateOf(p *peer) State {
 	d := &p.detector

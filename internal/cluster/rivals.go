@@ -99,10 +99,10 @@ func (m *Machine) checkAbsenceOf(p *peer) {
 // isRival reports whether a peer may take this host over, or an owner that this host has taken over.
 func (m *Machine) isRival(p *peer) bool {
 	mayTake := func(owner *reports.Member) bool {
-		if !m.quorum.holds() { // the heirs that this host hears may be cut off with it
+		if !m.quorum.holds() { // the failover peers that this host hears may be cut off with it
 			return m.isAble(p.Member, owner)
 		}
-		return m.isAbleHeir(p.Member, owner)
+		return m.isAbleFailoverPeer(p.Member, owner)
 	}
 	if mayTake(&m.self) {
 		return true

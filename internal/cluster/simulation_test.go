@@ -128,7 +128,7 @@ const largeWorldShare = 41
 func simulate(seed uint64, trace *strings.Builder) (w *world) {
 	sizes := [...]int{2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7, 8, 9, 3} // large ones cost much more
 	size := sizes[seed%uint64(len(sizes))]
-	if seed%largeWorldShare == 0 { // only here most hosts are not each other's heirs
+	if seed%largeWorldShare == 0 { // only here most hosts are not each other's failover peers
 		size = 16 + int(seed/largeWorldShare%(maxHosts-15))
 	}
 	w = newWorld(seed, size, timing{time.Second / 2, 14 * period, 8 * period, 1 << 20})

@@ -148,7 +148,7 @@ func TestRestartedRouterShowsADeadHostAsDead(t *testing.T) {
 	require.Empty(t, restarted.shownState(dead), "it responds to pings, although no router runs there")
 }
 
-func TestNobodyWaitsForAnUnwillingHeir(t *testing.T) {
+func TestNobodyWaitsForAnUnwillingFailoverPeer(t *testing.T) {
 	var unwilling set
 	for range maxHosts / 4 {
 		s := newStory(t, maxHosts/2, func(w *world) {
@@ -180,7 +180,7 @@ func TestDryRunBeginsNoTakeover(t *testing.T) {
 	require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(owner)), 5*time.Second)
 }
 
-// The standby goes on, and no other heir tries to replace it, although these are willing.
+// The standby goes on, and no other failover peer tries to replace it, although these are willing.
 func TestDryRunEndsNoTakeover(t *testing.T) {
 	for _, hosts := range []int{2, 3, 6} {
 		s := newStory(t, hosts)
@@ -202,7 +202,7 @@ func TestDryRunEndsNoTakeover(t *testing.T) {
 }
 
 // Whichever peer has most of the owner's services takes it over, and does not wait for the turns of the others.
-func TestHeirHasTheOwnersServices(t *testing.T) {
+func TestFailoverPeerHasTheOwnersServices(t *testing.T) {
 	const hosts = 6
 	all := []reports.ServiceReport{{ID: reports.HashService("web")}, {ID: reports.HashService("api")}, {ID: reports.HashService("mail")}}
 	for best := 1; best < hosts; best++ {
@@ -222,8 +222,8 @@ func TestHeirHasTheOwnersServices(t *testing.T) {
 	}
 }
 
-// Each standby in turn loses power, also the three that were the heirs at first.
-func TestHeirsAreReplaced(t *testing.T) {
+// Each standby in turn loses power, also the three that were the failover peers at first.
+func TestFailoverPeersAreReplaced(t *testing.T) {
 	s := newStory(t, 16)
 	owner := s.hosts[0]
 	s.powerOff(owner)
@@ -234,7 +234,7 @@ func TestHeirsAreReplaced(t *testing.T) {
 	}
 }
 
-// The switch isolates a host from all but one of its peers, so each heir in turn finds it unreachable.
+// The switch isolates a host from all but one of its peers, so each failover peer in turn finds it unreachable.
 func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
 	for _, hosts := range []int{3, 5, 16} {
 		s := newStory(t, hosts)
@@ -250,7 +250,7 @@ func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
 	}
 }
 
-// The new router responds to the heir before it has heard the owner. After a short restart, the heir does not even know
+// The new router responds to the failover peer before it has heard the owner. After a short restart, the failover peer does not even know
 // yet that the router is new.
 func TestWitnessMayRestartItsRouter(t *testing.T) {
 	for name, tt := range map[string]struct {
@@ -320,7 +320,7 @@ func TestPeerThatLagsIsNoWitness(t *testing.T) {
 	}
 }
 
-// Only the heirs need to know at once. But so does an entry host whose UDP flows wait for the verdict.
+// Only the failover peers need to know at once. But so does an entry host whose UDP flows wait for the verdict.
 func TestWhoFindsAHostUnreachableAtOnce(t *testing.T) {
 	for isAwaited, want := range map[bool]int{false: 3, true: 15} {
 		s := newStory(t, 16)
@@ -594,7 +594,7 @@ func TestDatagramsWaitForAPeerWithoutRouter(t *testing.T) {
 	}
 }
 
-// The standby need not be an heir of the other hosts that have failed.
+// The standby need not be a failover peer of the other hosts that have failed.
 func TestDatagramsWaitForNoDeadHost(t *testing.T) {
 	for _, dead := range []int{1, 4} {
 		s := newStory(t, 16)

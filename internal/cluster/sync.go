@@ -141,23 +141,23 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	needsFirst := s.lastFlows.Before(latest(m.sync.dirtyAt, s.startedAt))
 	needsSecond := !isSynced && !m.now.Before(m.settledAt())
 	isFailing := s.failed || !s.failingSince.IsZero()
-	hasNews := !s.lastRecords.After(s.newsAt)
+	hasUpdates := !s.lastRecords.After(s.newsAt)
 	mayAskAgain := m.since(s.lastRecords) >= m.periods(idlePeriods)
 	switch {
 	case needsFirst, needsSecond, isFailing:
 		m.request(p, Sync, addrs)
-	case hasNews:
+	case hasUpdates:
 		m.request(p, Sync, nil)
 	case mayAskAgain && m.needsRecordsOf(p):
 		m.request(p, Sync, nil)
 	}
 }
 
-// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only heirs
+// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only failover peers
 // are asked.
 func (m *Machine) needsRecordsOf(p *peer) bool {
 	// The peer may have seen hosts die whose votes this one still counts.
-	if m.hasLongLackedQuorum() && m.isHeir(p.Member, &m.self) {
+	if m.hasLongLackedQuorum() && m.isFailoverPeer(p.Member, &m.self) {
 		return true
 	}
 	// The peer may again hear a host that this one has taken over.
@@ -176,10 +176,10 @@ func (m *Machine) isInCluster(host reports.HostHash) bool {
 	return m.anyPeer(func(p *peer) bool { return p.state != Left && reports.HashHost(p.ID) == host })
 }
 
-// mayWitness reports whether a peer is another heir of a host that this one has taken over.
+// mayWitness reports whether a peer is another failover peer of a host that this one has taken over.
 func (m *Machine) mayWitness(p *peer) bool {
 	return len(m.self.Takeovers) > 0 && m.anyPeer(func(owner *peer) bool {
-		return owner.takeover.IsAnnounced() && m.isHeir(p.Member, owner.Member)
+		return owner.takeover.IsAnnounced() && m.isFailoverPeer(p.Member, owner.Member)
 	})
 }
 

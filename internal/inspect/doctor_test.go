@@ -21,11 +21,11 @@ import (
 // A witnessRouter is a router in a cluster whose host "x" has stopped reporting.
 type witnessRouter struct {
 	Router
-	id         string
-	hosts      []string // the others that run, and itself
-	heirs      []string // those that have found x unreachable
-	errorFromX error
-	wasStopped bool // x has sent a final report
+	id            string
+	hosts         []string // the others that run, and itself
+	failoverPeers []string // those that have found x unreachable
+	errorFromX    error
+	wasStopped    bool // x has sent a final report
 }
 
 func (w witnessRouter) Members() []reports.Member {
@@ -39,7 +39,7 @@ func (w witnessRouter) Members() []reports.Member {
 
 func (w witnessRouter) Status() status.Status {
 	s := status.Status{ID: w.id, Members: w.Members()}
-	if slices.Contains(w.heirs, w.id) {
+	if slices.Contains(w.failoverPeers, w.id) {
 		s.PresumedUnreachable = []string{"x"}
 	}
 	return s
@@ -65,10 +65,10 @@ func (w witnessRouter) inspector() *Inspector {
 func TestUnreachableHostGetsOneFinding(t *testing.T) {
 	all := []string{"a", "b", "c", "d"}
 	for name, tt := range map[string]struct {
-		hosts, heirs []string
-		errorFromX   error
-		want         string
-		isOnly       bool
+		hosts, failoverPeers []string
+		errorFromX           error
+		want                 string
+		isOnly               bool
 	}{
 		"only its heirs know":       {all, []string{"b", "c"}, context.DeadlineExceeded, "x is unreachable from b, c: it is switched off", true},
 		"it was the only peer":      {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
@@ -77,7 +77,7 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				router := witnessRouter{id: "a", hosts: tt.hosts, heirs: tt.heirs, errorFromX: tt.errorFromX}
+				router := witnessRouter{id: "a", hosts: tt.hosts, failoverPeers: tt.failoverPeers, errorFromX: tt.errorFromX}
 				response := httptest.NewRecorder()
 				router.inspector().current().serveDoctor(response, httptest.NewRequest("GET", "/api/doctor", nil))
 				require.Contains(t, response.Body.String(), tt.want)

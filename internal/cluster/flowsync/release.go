@@ -74,7 +74,7 @@ func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	for _, g := range released {
 		for _, flow := range g.Flows {
 			if mayMove(flow) {
-				s.engine.Control().UnbindFlow(flow, host)
+				s.engine.Control().UnassignFlow(flow, host)
 			}
 		}
 	}
@@ -127,7 +127,7 @@ func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r Release
 				}
 			}
 			for flow := range unserved {
-				engine.UnbindFlow(flow, host)
+				engine.UnassignFlow(flow, host)
 			}
 		})
 	}

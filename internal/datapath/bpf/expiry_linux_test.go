@@ -99,7 +99,7 @@ func (h *segmentHistory) play() {
 	for range forgers {
 		frontend := oneOf(h.dice, oneOf(h.dice, own, own, peerAddrs(l2Peer))...)
 		c := h.addClient(frontend, oneOf(h.dice, 0, l2Peer, tunnelPeer, tunnelAndBackPeer))
-		syns := h.dice.IntN(4) // a repeated SYN makes the host supervise its peer, and then itself
+		syns := h.dice.IntN(4) // a retransmitted SYN makes the host supervise its peer, and then itself
 		at := 0
 		for i := range syns + h.dice.IntN(4) {
 			segment := dprtest.Options{Flags: syn, Seq: isn}

@@ -25,7 +25,7 @@ type Stats struct {
 	PortsChanged uint64
 	// Held counts packets of unknown connections that were dropped so that their senders repeat them.
 	Held uint64
-	// Relayed counts the connections that became Relayed since their clients repeated a SYN. Redispatched counts
+	// Relayed counts the connections that became Relayed since their clients retransmitted a SYN. Redispatched counts
 	// the SYNs that went to another host after one had refused them or stayed silent.
 	Relayed, Redispatched uint64
 	// Flows counts flows by state. The numbers for flows that are offloaded to the kernel are a second old or more.

@@ -55,10 +55,10 @@ func TestChangedEntryNoLongerMatches(t *testing.T) {
 		insert(tab, k, established, 0)
 		var e *Entry
 		with(tab, k, func(_ *Shard, found *Entry) { e = found })
-		status, bound := e.Status(), e.Binding()
-		require.True(t, e.Matches(&k, status, bound))
+		status, assigned := e.Status(), e.Assignment()
+		require.True(t, e.Matches(&k, status, assigned))
 		with(tab, k, change)
-		require.False(t, e.Matches(&k, status, bound), name)
+		require.False(t, e.Matches(&k, status, assigned), name)
 	}
 }
 

@@ -124,7 +124,7 @@ func readmitFarPeer(s *site) {
 	h2.shell("nft 'table ip closed { chain in { type filter hook input priority 0; ip saddr 203.0.113.0/24 tcp flags syn drop; }; }'")
 	stop := s.keepDialling(h1)
 	h1.awaitEjection("h2", eligibility.NoHandshake)
-	stop() // or a repeated SYN would reach h2, without a trial
+	stop() // or a retransmitted SYN would reach h2, without a trial
 	h2.shell("nft delete table ip closed")
 	await(s.t, "h2 serves its share again", func() (string, bool) {
 		served := s.countServers(h1, 20)

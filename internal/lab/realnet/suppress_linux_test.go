@@ -24,7 +24,7 @@ func (h *host) suppressResets(t *testing.T, limit time.Duration) {
 	require.NoError(t, h.Do(func() error { return node.SuppressResets(cfg, limit) }))
 }
 
-// requireRefusal dials a closed port. The client repeats its SYN until a reset gets through.
+// requireRefusal dials a closed port. The client retransmits its SYN until a reset gets through.
 func requireRefusal(t *testing.T, from *lab.Host, to netip.AddrPort, why string) {
 	t.Helper()
 	_, err := from.DialContext(t.Context(), "tcp", to.String())

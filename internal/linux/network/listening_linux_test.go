@@ -90,9 +90,9 @@ func TestListenersOfOtherProcesses(t *testing.T) {
 
 	file, err := socket.(*net.UDPConn).File()
 	require.NoError(t, err)
-	heir := exec.Command("sleep", "600")
-	heir.ExtraFiles = []*os.File{file}
-	h.SpawnForTest(t, heir)
+	failoverPeer := exec.Command("sleep", "600")
+	failoverPeer.ExtraFiles = []*os.File{file}
+	h.SpawnForTest(t, failoverPeer)
 	require.NoError(t, file.Close())
 	require.NoError(t, socket.Close())
 	requireListeners(true, true, "with a socket of another process")

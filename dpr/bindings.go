@@ -14,35 +14,35 @@ import (
 	"github.com/carom-dpr/carom/internal/util/rendezvous"
 )
 
-// A templateTable has the persistence templates of all services. A template binds a client to a host, whichever address
+// A bindingTable has the persistence bindings of all services. A binding binds a client to a host, whichever address
 // the client dials. The table has those of the whole cluster, since package persist copies them between the hosts.
 //
-// The key of a template has only a client and a service.
-type templateTable struct {
+// The key of a binding has only a client and a service.
+type bindingTable struct {
 	table atomic.Pointer[flowtable.Table] // nil until a service binds clients
-	// round is the table's clock. It advances when the news are read, so an entry's time says who has yet to hear of it.
+	// round is the table's clock. It advances when the updates are read, so an entry's time says who has yet to hear of it.
 	round atomic.Uint32
 }
 
-// The classes of templates.
+// The classes of bindings.
 const (
-	// classUnproven has the templates that only a SYN has made, which may be forged. They keep a new client's connections
+	// classUnproven has the bindings that only a SYN has made, which may be forged. They keep a new client's connections
 	// together until its host has seen a handshake. No peer hears of them, and they give way when the table is full.
 	classUnproven flowtable.Class = iota
-	// classHeard has the templates that this host has only been told of.
+	// classHeard has the bindings that this host has only been told of.
 	classHeard
-	// classNews has the templates that this host has made, moved or renewed, in that order.
-	classNews
+	// classChanged has the bindings that this host has made, moved or renewed, in that order.
+	classChanged
 )
 
-// unprovenTime is how long an unproven template lasts after its last SYN, unless the persistence is shorter.
+// unprovenTime is how long an unproven binding lasts after its last SYN, unless the persistence is shorter.
 const unprovenTime = 10 * time.Second
 
-// recordsPerFlow is how many templates, and how many QUIC IDs, have room for each of Config.MaxFlows. Both outlast their
+// recordsPerFlow is how many bindings, and how many QUIC IDs, have room for each of Config.MaxFlows. Both outlast their
 // flows, and unused room costs next to nothing.
 const recordsPerFlow = 2
 
-// createOnce makes the table of templates or of QUIC IDs, unless it exists. The caller holds the engine's lock.
+// createOnce makes the table of bindings or of QUIC IDs, unless it exists. The caller holds the engine's lock.
 func createOnce(t *atomic.Pointer[flowtable.Table], maxFlows int, cfg flowtable.Config) error {
 	if t.Load() != nil {
 		return nil
@@ -54,15 +54,15 @@ func createOnce(t *atomic.Pointer[flowtable.Table], maxFlows int, cfg flowtable.
 	return err
 }
 
-func (t *templateTable) createOnce(maxFlows int) error {
+func (t *bindingTable) createOnce(maxFlows int) error {
 	cfg := flowtable.Config{Evict: []flowtable.Class{classUnproven}}
-	// No template expires by the table's clock. With the least timeout, the table records each renewal, however soon it
+	// No binding expires by the table's clock. With the least timeout, the table records each renewal, however soon it
 	// follows the last one.
-	cfg.Timeouts[classNews] = time.Millisecond
+	cfg.Timeouts[classChanged] = time.Millisecond
 	return createOnce(&t.table, maxFlows, cfg)
 }
 
-func (t *templateTable) all() iter.Seq[flowtable.Entry] {
+func (t *bindingTable) all() iter.Seq[flowtable.Entry] {
 	if table := t.table.Load(); table != nil {
 		return table.All()
 	}
@@ -76,12 +76,12 @@ const maxNewUDPClients = 1000
 // An admission is what a service remembers of the clients that it could not bind.
 type admission struct {
 	udpClients limiter
-	fullAt     atomic.Int64 // when a client last got no template, since the engine's epoch; 0 for never
+	fullAt     atomic.Int64 // when a client last got no binding, since the engine's epoch; 0 for never
 }
 
 func (s *serviceState) markFull(now time.Duration) { s.admission.fullAt.Store(max(int64(now), 1)) }
 
-// wasFull reports whether a client that got no template may still count on persistence.
+// wasFull reports whether a client that got no binding may still count on persistence.
 func (s *serviceState) wasFull(persistence, now time.Duration) bool {
 	at := time.Duration(s.admission.fullAt.Load())
 	return at != 0 && now-at < 2*persistence // its connections may have lasted a while
@@ -105,8 +105,8 @@ func (v *view) identifyClient(addr [2]uint64) [2]uint64 {
 	return [2]uint64{upper, 0}
 }
 
-// templateKey returns the key of the template of a flow's client.
-func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
+// bindingKey returns the key of the binding of a flow's client.
+func (v *view) bindingKey(flow *flowtable.Key) flowtable.Key {
 	key := flowtable.Key{Client: v.identifyClient(flow.Client), Service: flow.Service}
 	if twin := v.states[flow.Service].currentBalancer().twin; twin != nil {
 		key.Service = twin.index
@@ -114,10 +114,10 @@ func (v *view) templateKey(flow *flowtable.Key) flowtable.Key {
 	return key
 }
 
-// A templateSlot is the place of one client's template, which is locked.
-type templateSlot struct {
+// A bindingSlot is the place of one client's binding, which is locked.
+type bindingSlot struct {
 	*flowtable.Shard
-	template // its entry is nil if there is none
+	binding // its entry is nil if there is none
 
 	engine   *Engine
 	key      flowtable.Key
@@ -126,11 +126,11 @@ type templateSlot struct {
 	now      time.Duration // on the engine's clock
 }
 
-// lockTemplate returns the slot for a result of templateKey, whose service must bind clients, or have done so. A template
+// lockBinding returns the slot for a result of bindingKey, whose service must bind clients, or have done so. A binding
 // whose time is over is removed first, and one that is too far ahead is dated back.
-func (e *Engine) lockTemplate(v *view, key flowtable.Key, now time.Duration) templateSlot {
-	table := e.templates.table.Load()
-	s := templateSlot{engine: e, key: key, balancer: v.states[key.Service].currentBalancer(), now: now}
+func (e *Engine) lockBinding(v *view, key flowtable.Key, now time.Duration) bindingSlot {
+	table := e.bindings.table.Load()
+	s := bindingSlot{engine: e, key: key, balancer: v.states[key.Service].currentBalancer(), now: now}
 	s.hash = table.Hash(&s.key)
 	s.Shard, s.entry = table.FindHinted(&s.key, s.hash, flowtable.NoHint)
 	if s.entry != nil && s.isOver(s.balancer, now) {
@@ -142,13 +142,13 @@ func (e *Engine) lockTemplate(v *view, key flowtable.Key, now time.Duration) tem
 	return s
 }
 
-// lockTemplate returns the slot of a flow's client.
-func (pl placer) lockTemplate(j *job) templateSlot {
-	return pl.engine.lockTemplate(pl.view, pl.view.templateKey(j.key), pl.now)
+// lockBinding returns the slot of a flow's client.
+func (pl placer) lockBinding(j *job) bindingSlot {
+	return pl.engine.lockBinding(pl.view, pl.view.bindingKey(j.key), pl.now)
 }
 
-// isOver reports whether a template has been idle for its time. b is the balancer of its service.
-func (t template) isOver(b *balancer, now time.Duration) bool {
+// isOver reports whether a binding has been idle for its time. b is the balancer of its service.
+func (t binding) isOver(b *balancer, now time.Duration) bool {
 	if !b.bindsClients() {
 		return true
 	}
@@ -159,18 +159,18 @@ func (t template) isOver(b *balancer, now time.Duration) bool {
 	return t.idleTime(now) >= lifetime
 }
 
-// isTooFarAhead reports whether a template was renewed under a longer persistence than its service has now. No further
+// isTooFarAhead reports whether a binding was renewed under a longer persistence than its service has now. No further
 // renewal would be due before the copies of a new router expire.
-func (t template) isTooFarAhead(b *balancer, now time.Duration) bool {
+func (t binding) isTooFarAhead(b *balancer, now time.Duration) bool {
 	return -t.idleTime(now) > choice.RenewalLead(b.BindingTime())
 }
 
-// add makes an unproven template, which has no host yet, unless the slot has one. It reports whether there was room.
-func (s *templateSlot) add() bool {
+// add makes an unproven binding, which has no host yet, unless the slot has one. It reports whether there was room.
+func (s *bindingSlot) add() bool {
 	if s.entry != nil {
 		return true
 	}
-	s.entry = s.Insert(&s.key, s.hash, s.engine.templates.round.Load(), &flowtable.Start{Class: classUnproven})
+	s.entry = s.Insert(&s.key, s.hash, s.engine.bindings.round.Load(), &flowtable.Start{Class: classUnproven})
 	if s.entry == nil {
 		return false
 	}
@@ -178,9 +178,9 @@ func (s *templateSlot) add() bool {
 	return true
 }
 
-// roomForUDP returns up to how many templates a table takes new clients of UDP services. Such clients may be forged, so
+// roomForUDP returns up to how many bindings a table takes new clients of UDP services. Such clients may be forged, so
 // they must leave half of the table to those that a handshake proves.
-func roomForUDP(templates *flowtable.Table) int { return templates.Cap() / 2 }
+func roomForUDP(bindings *flowtable.Table) int { return bindings.Cap() / 2 }
 
 // hasPersistentUDP reports whether roomForUDP limits one of the services.
 func (v *view) hasPersistentUDP() bool {
@@ -189,58 +189,58 @@ func (v *view) hasPersistentUDP() bool {
 	})
 }
 
-// admitsUDPClient reports whether a new client of a UDP service may get a template now, and counts it if so.
-func (s *templateSlot) admitsUDPClient(of *service) bool {
+// admitsUDPClient reports whether a new client of a UDP service may get a binding now, and counts it if so.
+func (s *bindingSlot) admitsUDPClient(of *service) bool {
 	if !s.balancer.isPersistent() { // no peer hears of it
 		return true
 	}
-	table := s.engine.templates.table.Load()
+	table := s.engine.bindings.table.Load()
 	hasRoom := table.Len() < roomForUDP(table)
 	return hasRoom && of.admission.udpClients.allowAt(s.now, time.Second/maxNewUDPClients, maxNewUDPClients)
 }
 
-func (s *templateSlot) remove() {
+func (s *bindingSlot) remove() {
 	s.Delete(s.entry)
 	s.entry = nil
 }
 
-func (s *templateSlot) setClass(class flowtable.Class) {
-	s.Move(s.entry, class, s.engine.templates.round.Load())
+func (s *bindingSlot) setClass(class flowtable.Class) {
+	s.Move(s.entry, class, s.engine.bindings.round.Load())
 }
 
-// bind binds the client to a host for the whole cluster. The slot must have a template.
-func (s *templateSlot) bind(host uint32) {
+// bind binds the client to a host for the whole cluster. The slot must have a binding.
+func (s *bindingSlot) bind(host uint32) {
 	if s.isProven() && s.host() == host {
 		s.renew(s.now)
 		return
 	}
 	s.setHost(host, s.nextVersion())
 	s.setLastUse(s.now + choice.RenewalLead(s.balancer.BindingTime()))
-	s.setClass(classNews)
+	s.setClass(classChanged)
 }
 
-// nextVersion returns the version for a template that this host makes or moves now; see choice.Template.
-func (s *templateSlot) nextVersion() uint32 {
-	if !s.isProven() && s.balancer.LacksTemplates {
+// nextVersion returns the version for a binding that this host makes or moves now; see choice.Binding.
+func (s *bindingSlot) nextVersion() uint32 {
+	if !s.isProven() && s.balancer.LacksBindings {
 		return 0
 	}
 	seconds := s.engine.epoch.Load().Add(s.now).Unix()
 	return uint32(min(max(seconds, int64(s.version())+1), math.MaxUint32))
 }
 
-// renew records that the client of a proven template had a flow at some time. The template is dated ahead, so that the
+// renew records that the client of a proven binding had a flow at some time. The binding is dated ahead, so that the
 // peers need to hear of only a few of its uses.
-func (s *templateSlot) renew(used time.Duration) {
+func (s *bindingSlot) renew(used time.Duration) {
 	bindingTime := s.balancer.BindingTime()
-	isCovered := s.idleTime(used+choice.ListingInterval(bindingTime)+choice.TemplatePeriod) <= 0
+	isCovered := s.idleTime(used+choice.ListingInterval(bindingTime)+choice.BindingPeriod) <= 0
 	if !isCovered {
 		s.setLastUse(used + choice.RenewalLead(bindingTime))
-		s.setClass(classNews)
+		s.setClass(classChanged)
 	}
 }
 
-// merge takes in another host's copy of the template. The result does not depend on the order in which copies come.
-func (s *templateSlot) merge(other *choice.Template) (hasRoom bool) {
+// merge takes in another host's copy of the binding. The result does not depend on the order in which copies come.
+func (s *bindingSlot) merge(other *choice.Binding) (hasRoom bool) {
 	if !s.add() {
 		return false
 	}
@@ -255,13 +255,13 @@ func (s *templateSlot) merge(other *choice.Template) (hasRoom bool) {
 	}
 
 	switch {
-	case order < 0: // The sender has to learn of the better template.
-		s.setClass(classNews)
+	case order < 0: // The sender has to learn of the better binding.
+		s.setClass(classChanged)
 	case order > 0:
 		s.setHost(other.Host, other.Version)
 		// A sender may die when it has told only some peers. So the client's own host tells all of them again.
 		if self := s.balancer.findID(""); self != nil && self.Hash == other.Host {
-			s.setClass(classNews)
+			s.setClass(classChanged)
 		}
 	}
 	return true
@@ -269,19 +269,19 @@ func (s *templateSlot) merge(other *choice.Template) (hasRoom bool) {
 
 // rank decides between two hosts that have got a client at the same time. It differs for each client, so that no host
 // wins them all.
-func (s *templateSlot) rank(host uint32) uint64 {
+func (s *bindingSlot) rank(host uint32) uint64 {
 	return rendezvous.Score(rendezvous.Score(s.key.Client[0], s.key.Client[1]), uint64(host))
 }
 
-// proveClient handles the news that the client of a flow has completed a handshake with this host's server. It renews
-// the client's template, or else binds the client to this host. It moves nobody, since the kernel may have taken the
+// proveClient handles the updates that the client of a flow has completed a handshake with this host's server. It renews
+// the client's binding, or else binds the client to this host. It moves nobody, since the kernel may have taken the
 // connection without a router.
 func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
 	b := v.balancerOf(flow.Service)
-	if !b.isPersistent() || v.meansOwner(b, flow.Client) {
+	if !b.isPersistent() || v.isDirectClient(b, flow.Client) {
 		return
 	}
-	slot := e.lockTemplate(v, v.templateKey(flow), now)
+	slot := e.lockBinding(v, v.bindingKey(flow), now)
 	defer slot.Unlock()
 	self := b.findID("")
 	switch {
@@ -295,7 +295,7 @@ func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
 	}
 }
 
-// describe returns a proven template as the peers get it.
-func (t template) describe(now time.Duration) choice.Template {
-	return choice.Template{Client: addrOf(t.entry.Key.Client), Host: t.host(), Version: t.version(), Idle: t.idleTime(now)}
+// describe returns a proven binding as the peers get it.
+func (t binding) describe(now time.Duration) choice.Binding {
+	return choice.Binding{Client: addrOf(t.entry.Key.Client), Host: t.host(), Version: t.version(), Idle: t.idleTime(now)}
 }

@@ -42,7 +42,7 @@ func TestIPv6ClientIsKnownByItsPrefix(t *testing.T) {
 	}
 }
 
-func TestTemplateLastsWhileItsClientHasFlows(t *testing.T) {
+func TestBindingLastsWhileItsClientHasFlows(t *testing.T) {
 	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
 		idle := v.next()
 		v.bindTo("self")
@@ -52,9 +52,9 @@ func TestTemplateLastsWhileItsClientHasFlows(t *testing.T) {
 		renewals := 0
 		for range 2 * persistence / interval {
 			v.advance(interval)
-			round := v.NextTemplateRound()
-			v.RenewTemplate(&open, v.now)
-			for range v.TemplateNews(round, v.now) {
+			round := v.NextBindingRound()
+			v.RenewBinding(&open, v.now)
+			for range v.BindingUpdates(round, v.now) {
 				renewals++
 			}
 		}
@@ -62,7 +62,7 @@ func TestTemplateLastsWhileItsClientHasFlows(t *testing.T) {
 		require.Equal(t, "h2", idle.dial())
 
 		v.advance(interval + persistence - time.Second) // The flow has ended just before the next listing.
-		host, isBound := v.FindTemplate(open.Proto, open.FlowKey, v.now)
+		host, isBound := v.FindBinding(open.Proto, open.FlowKey, v.now)
 		require.True(t, isBound)
 		require.Empty(t, host.ID)
 		v.advance(persistence/4 + 2*time.Second)
@@ -78,17 +78,17 @@ func TestShorterPersistenceHoldsAtOnce(t *testing.T) {
 	busy.ProveClient("web", busy.from.Addr(), busy.now)
 	busy.ProveClient("web", idle.from.Addr(), busy.now)
 	busy.setCandidates(nil, func(c *choice.Constraints) { c.Persistence = shorter })
-	busy.ExpireTemplates(busy.now)
+	busy.ExpireBindings(busy.now)
 
 	busy.advance(shorter)
-	round := busy.NextTemplateRound()
+	round := busy.NextBindingRound()
 	busy.ProveClient("web", busy.from.Addr(), busy.now)
-	require.Len(t, maps.Collect(busy.TemplateNews(round, busy.now)), 1, "a router that has just started would forget the client")
+	require.Len(t, maps.Collect(busy.BindingUpdates(round, busy.now)), 1, "a router that has just started would forget the client")
 	busy.advance(shorter)
 	require.Equal(t, []string{"self", "h2"}, []string{busy.dial(), idle.dial()})
 }
 
-func TestTemplateHoldsAtAllPortsAndAddresses(t *testing.T) {
+func TestBindingHoldsAtAllPortsAndAddresses(t *testing.T) {
 	second := netip.MustParseAddr("198.51.100.11")
 	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
 	b.setCandidates(nil)
@@ -100,28 +100,28 @@ func TestTemplateHoldsAtAllPortsAndAddresses(t *testing.T) {
 	require.EqualValues(t, 80, b.Hash(dpr.TCP, dpr.FlowKey{Client: client6, Frontend: vip6}).Object, "the service has several ports")
 }
 
-func TestTemplatesOfDirectClients(t *testing.T) {
+func TestBindingsOfDirectClients(t *testing.T) {
 	b := newFixture(t, small)
 	b.setCandidates(nil, func(c *choice.Constraints) {
 		c.Direct = []netip.Prefix{netip.MustParsePrefix("203.0.113.8/31"), netip.MustParsePrefix("2001:db8:77::9/128")}
 	})
 	for client, want := range map[string]bool{"203.0.113.9": true, "203.0.113.10": false, "2001:db8:77::": true, "2001:db8:78::": false} {
-		require.Equal(t, want, b.IsTemplateOfDirect("web", choice.Template{Client: netip.MustParseAddr(client)}, 0), client)
+		require.Equal(t, want, b.IsBindingOfDirect("web", choice.Binding{Client: netip.MustParseAddr(client)}, 0), client)
 	}
-	shared := choice.Template{Client: netip.MustParseAddr("2001:db8:77::")}
-	require.False(t, b.IsTemplateOfDirect("web", shared, time.Hour), "others in the /64 have renewed it")
+	shared := choice.Binding{Client: netip.MustParseAddr("2001:db8:77::")}
+	require.False(t, b.IsBindingOfDirect("web", shared, time.Hour), "others in the /64 have renewed it")
 }
 
 // A deploy has moved a client to h3, and then the router of its old host restarts. The client still has a flow there.
 func TestOldFlowDoesNotBringAClientBack(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
-	v.setCandidates(nil, func(c *choice.Constraints) { c.LacksTemplates = true })
+	v.setCandidates(nil, func(c *choice.Constraints) { c.LacksBindings = true })
 	old := dpr.FlowInfo{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, State: flowstate.Established}
-	v.RenewTemplate(&old, v.now)
+	v.RenewBinding(&old, v.now)
 	require.Equal(t, "self", v.dial())
 	v.hear("h3", 1, time.Minute)
 	v.setCandidates(nil)
-	v.RenewTemplate(&old, v.now)
+	v.RenewBinding(&old, v.now)
 	require.Equal(t, "h3", v.dial())
 }
 
@@ -152,14 +152,14 @@ func TestOrderOfCopiesDoesNotMatter(t *testing.T) {
 	wins := map[uint32]int{}
 	for range 40 {
 		v = v.next()
-		var results []choice.Template
+		var results []choice.Binding
 		for range 5 {
 			v.fixture = newFixture(t, small)
 			v.setCandidates(nil)
 			for _, i := range random.Perm(len(copies)) {
 				v.hear(copies[i].host, copies[i].version, copies[i].idle)
 			}
-			results = append(results, v.listTemplates()...)
+			results = append(results, v.listBindings()...)
 		}
 		require.Len(t, slices.Compact(results), 1)
 		require.EqualValues(t, 7, results[0].Version, "the copy whose time is over does not count")
@@ -169,7 +169,7 @@ func TestOrderOfCopiesDoesNotMatter(t *testing.T) {
 	require.Greater(t, min(wins[hostHashes["h2"]], wins[hostHashes["h3"]]), 10, "no host wins all ties")
 }
 
-// A peer whose clock is a little late still has the template that the client had before, after many moves.
+// A peer whose clock is a little late still has the binding that the client had before, after many moves.
 func TestClientThatComesBackKeepsItsNewHost(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, dns}
 	v.setCandidates(nil)
@@ -181,7 +181,7 @@ func TestClientThatComesBackKeepsItsNewHost(t *testing.T) {
 	require.Equal(t, "h2", v.dial())
 }
 
-// A move wins even if the template was made by a host whose clock is far ahead.
+// A move wins even if the binding was made by a host whose clock is far ahead.
 func TestMoveBeatsAnyVersion(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, dns}
 	v.setStates(map[string]string{"self": "unhealthy", "h3": "unhealthy"})
@@ -196,9 +196,9 @@ func TestHostRepeatsWhatOthersMayLack(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
 	v.setCandidates(nil)
 	isRepeated := func(host string, version uint32) bool {
-		round := v.NextTemplateRound()
+		round := v.NextBindingRound()
 		v.hear(host, version, 0)
-		for range v.TemplateNews(round, v.now) {
+		for range v.BindingUpdates(round, v.now) {
 			return true
 		}
 		return false
@@ -209,10 +209,10 @@ func TestHostRepeatsWhatOthersMayLack(t *testing.T) {
 	require.False(t, isRepeated("self", 6), "hosts must not echo each other")
 }
 
-func TestNewFlowsWaitForTheTemplatesAfterABoot(t *testing.T) {
+func TestNewFlowsWaitForTheBindingsAfterABoot(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
 	v.HoldNewFlows([]netip.Addr{vip.Addr()})
-	v.setCandidates(nil, func(c *choice.Constraints) { c.AwaitsTemplates = true })
+	v.setCandidates(nil, func(c *choice.Constraints) { c.AwaitsBindings = true })
 	require.Equal(t, dropped, v.dial())
 	v.setCandidates(nil)
 	require.Equal(t, "h2", v.dial(), "TCP waits for no further peer")
@@ -223,11 +223,11 @@ func TestDryRunHoldsNoSYNAfterABoot(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
 	v.choose("self")
 	v.HoldNewFlows([]netip.Addr{vip.Addr()})
-	v.setCandidates(nil, inDryRun, func(c *choice.Constraints) { c.AwaitsTemplates = true })
+	v.setCandidates(nil, inDryRun, func(c *choice.Constraints) { c.AwaitsBindings = true })
 	require.Equal(t, "self", v.dial())
 }
 
-func TestNewFlowsWaitForTheTemplatesAfterARestart(t *testing.T) {
+func TestNewFlowsWaitForTheBindingsAfterARestart(t *testing.T) {
 	for name, tt := range map[string]struct {
 		awaits bool
 		wait   time.Duration // what is left of the wait for the router
@@ -239,7 +239,7 @@ func TestNewFlowsWaitForTheTemplatesAfterARestart(t *testing.T) {
 	} {
 		v := &persistentClient{newFixture(t, small), client, vip}
 		v.setCandidates(nil, func(c *choice.Constraints) {
-			c.AwaitsTemplates = tt.awaits
+			c.AwaitsBindings = tt.awaits
 			c.WaitUntil = v.now.Add(tt.wait)
 		})
 		require.Equal(t, tt.want, v.dial(), name)

@@ -9,24 +9,24 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// All hosts hear all, but few act. A host's heirs are the first three of its peers that report. Those that could take
-// it over come first, and among equals their rank decides. Only the heirs ping the host often, take it over, and tell the
+// All hosts hear all, but few act. A host's failover peers are the first three of its peers that report. Those that could take
+// it over come first, and among equals their rank decides. Only the failover peers ping the host often, take it over, and tell the
 // others that it is gone. So the work for one host's fault grows with the cluster, and not with its square.
 //
-// Each host finds the heirs by itself, from the reports that it gets. While hosts hear different peers, more than three
-// may take themselves for heirs.
+// Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more than three
+// may take themselves for failover peers.
 
-// maxHeirs is the number of a host's heirs. So two of them can fail together with it.
-const maxHeirs = 3
+// maxFailoverPeers is the number of a host's failover peers. So two of them can fail together with it.
+const maxFailoverPeers = 3
 
-// isHeir reports whether a candidate is one of an owner's heirs, or would be if it reported.
-func (m *Machine) isHeir(candidate, owner *reports.Member) bool {
-	return m.countAhead(candidate, owner) < maxHeirs
+// isFailoverPeer reports whether a candidate is one of an owner's failover peers, or would be if it reported.
+func (m *Machine) isFailoverPeer(candidate, owner *reports.Member) bool {
+	return m.countAhead(candidate, owner) < maxFailoverPeers
 }
 
-// isAbleHeir reports whether a candidate is an heir that could take over the owner.
-func (m *Machine) isAbleHeir(candidate, owner *reports.Member) bool {
-	return m.isHeir(candidate, owner) && m.isAble(candidate, owner)
+// isAbleFailoverPeer reports whether a candidate is a failover peer that could take over the owner.
+func (m *Machine) isAbleFailoverPeer(candidate, owner *reports.Member) bool {
+	return m.isFailoverPeer(candidate, owner) && m.isAble(candidate, owner)
 }
 
 // isAble reports whether a candidate could take over an owner, to judge by its report.
@@ -56,7 +56,7 @@ func ListWilling(owner *reports.Member, members []reports.Member) (willing []*re
 	return willing
 }
 
-// countAhead returns how many hosts come before a candidate among an owner's heirs. It stops counting at maxHeirs.
+// countAhead returns how many hosts come before a candidate among an owner's failover peers. It stops counting at maxFailoverPeers.
 func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 	candidateIsAble := m.isAble(candidate, owner)
 	candidateRank := rankOf(candidate, owner)
@@ -75,7 +75,7 @@ func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 		ahead++
 	}
 	for _, other := range m.peers {
-		if ahead == maxHeirs {
+		if ahead == maxFailoverPeers {
 			break
 		}
 		if other.timely && comesFirst(other.Member) {
@@ -122,7 +122,7 @@ func hasService(host *reports.Member, id reports.ServiceID) bool {
 	return false
 }
 
-// describeSelf returns what this host's reports say about it, as far as that decides who is an heir.
+// describeSelf returns what this host's reports say about it, as far as that decides who is a failover peer.
 func (m *Machine) describeSelf(in *Input) reports.Member {
 	self := reports.Member{ID: m.cfg.ID, Node: m.cfg.Node, Frontends: in.Frontends, NoTakeover: in.NoTakeover || in.NoNewTakeover}
 	if local := slices.IndexFunc(in.Members, func(member reports.Member) bool { return member.Local }); local >= 0 {
@@ -136,14 +136,14 @@ func (m *Machine) describeSelf(in *Input) reports.Member {
 	return self
 }
 
-// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its heirs tell all hosts. Any other host
-// tells only the heirs, and only if tellsHeirs says that they may not have the news.
-func (m *Machine) spreadDeparture(gone *peer, tellsHeirs bool) {
-	tellsAll := m.isHeir(&m.self, gone.Member)
+// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its failover peers tell all hosts. Any other host
+// tells only the failover peers, and only if tellsFailoverPeers says that they may not have the news.
+func (m *Machine) spreadDeparture(gone *peer, tellsFailoverPeers bool) {
+	tellsAll := m.isFailoverPeer(&m.self, gone.Member)
 	for _, p := range m.peers {
 		if tellsAll {
 			p.sync.newsAt = m.now
-		} else if tellsHeirs && m.isHeir(p.Member, gone.Member) {
+		} else if tellsFailoverPeers && m.isFailoverPeer(p.Member, gone.Member) {
 			p.sync.newsAt = m.now
 		}
 	}

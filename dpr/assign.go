@@ -1,0 +1,139 @@
+package dpr
+
+import (
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+)
+
+// An assigner records who serves a flow, in the engine's flowStore, and sends the flow's packets there.
+type assigner struct {
+	*callState
+	tracker tracker
+	sender  sender
+}
+
+// assignFlow assigns a flow to a host, sends its packet there, and returns who serves it. If there is no room for
+// an entry, that is this host. If this host must not serve it, the flow is refused.
+//
+// former is the assignment that the flow leaves, or nil if it has none.
+func (as *assigner) assignFlow(p *Packet, j *job, former *assignment, peer PeerID, isRelayed bool) PeerID {
+	if former != nil && former.entry != nil { // only an Offload replaces a flow in one step
+		as.unbindFlow(j, former)
+		former = nil
+	}
+	peer, isRepeated, isBound := as.engine.store.assign(as, p, j, former, peer, isRelayed)
+	if !isBound {
+		if former != nil {
+			as.unbindFlow(j, former)
+		}
+		if as.balancer.LocalExcluded && !as.isDirect(j) {
+			as.refuseFlow(p, j)
+			return ThisHost
+		}
+		as.engine.store.serveHere(as, p, j)
+	}
+
+	switch {
+	case isRepeated: // the flow was counted at its first packet
+	case peer == ThisHost:
+		j.service.count.served.Add(1)
+		j.service.grantLocalQuota()
+	default:
+		j.service.count.redirectedOut.Add(1)
+	}
+	return peer
+}
+
+func (as *assigner) refuseFlow(p *Packet, j *job) {
+	j.service.count.refused.Add(1)
+	as.sender.refuse(p, j.hdr)
+}
+
+// unbindFlow forgets a flow.
+func (as *assigner) unbindFlow(j *job, b *assignment) {
+	if b.entry != nil {
+		as.view.countClosed(b.entry)
+		j.shard.Delete(b.entry)
+	} else if b.Peer != ThisHost || b.Relayed {
+		j.await(func() { as.engine.store.Delete(&b.FlowRecord) })
+	}
+}
+
+// rebindOpenFlow assigns a flow to another peer, with which its client has completed the handshake, and sends the client's
+// packet there.
+func (as *assigner) rebindOpenFlow(p *Packet, j *job, b *assignment, peer PeerID) {
+	as.assignFlow(p, j, b, peer, false)
+	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
+		j.shard.Move(entry, flowtable.Class(as.tracker.openState(entry)), as.millis)
+	}
+}
+
+// sendByAssignment sends a packet where its flow is assigned.
+func (as *assigner) sendByAssignment(p *Packet, j *job, b *assignment) {
+	if b.entry != nil {
+		as.sender.sendByEntry(p, j, b.entry)
+		return
+	}
+	j.route.relayed = b.Relayed
+	as.sender.sendToHost(p, j, b.Peer)
+}
+
+// setRelayed makes a flow's packets take the tunnel, and its replies pass this host.
+func (as *assigner) setRelayed(j *job, b *assignment) {
+	if to := as.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
+		return
+	}
+	as.count[flowsRelayed]++
+	if b.entry != nil {
+		b.entry.SetFlags(flagRelayed)
+	} else {
+		j.await(func() { as.engine.cfg.Offload.SetRelayed(&b.FlowRecord) })
+	}
+}
+
+// superviseLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
+// An Offload does so already, since the flow was assigned as a relayed one.
+func (as *assigner) superviseLocalFlow(j *job) {
+	entry := j.shard.Lookup(j.key, *j.hash)
+	if entry == nil || !as.engine.hasInnerTuple(ThisHost) {
+		return
+	}
+	as.engine.setTwinFlag(entry, flagRelayed, true)
+	if !as.engine.isBypassed(entry) {
+		return
+	}
+
+	// A Steering shows the engine both directions only of translated flows. So the flow is translated to the tuple that
+	// it has.
+	as.engine.setTwinFlag(entry, flagTranslated, true)
+	if isClaimed := as.engine.claim(j.shard, j.key, as.engine.claimOf(entry)); !isClaimed {
+		as.engine.setTwinFlag(entry, flagTranslated, false)
+	}
+}
+
+// endSupervision leaves a flow that this host serves to the kernel once its handshake is over, so that it does not depend
+// on the router. A flow to a peer stays relayed, since its direct replies may not get through.
+func (as *assigner) endSupervision(j *job, b *assignment) {
+	if b.Peer != ThisHost {
+		return
+	}
+	if b.entry == nil {
+		as.unbindFlow(j, b)
+		// A retransmitted SYN may be behind the ACK in the queue. Without an entry it would open a new flow, and the kernel
+		// would send the ACK to that flow's peer. The entry is not counted as load, and a full table does without it.
+		j.shard.Insert(j.key, *j.hash, as.millis, new(localPendingEntry(b.ISN)))
+		return
+	}
+	as.engine.setTwinFlag(b.entry, flagRelayed, false)
+	claim := as.engine.claimOf(b.entry)
+	isClaimedOnlyToSupervise := as.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey
+	if isClaimedOnlyToSupervise {
+		as.engine.cfg.Steering.Release(claim)
+		as.engine.setTwinFlag(b.entry, flagTranslated, false)
+	}
+}
+
+// findReply returns the sequence number of the SYN-ACK with which this host's stack has replied to an offloaded flow.
+func (as *assigner) findReply(j *job, b *assignment) (isn uint32, hasReplied bool) {
+	j.await(func() { isn, hasReplied = as.engine.cfg.Offload.FindReply(&b.FlowRecord) })
+	return isn, hasReplied
+}

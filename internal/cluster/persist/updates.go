@@ -1,0 +1,106 @@
+package persist
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// A host tells all peers of the bindings that it has made, moved or renewed. The engine keeps those in the order of the
+// rounds in which that happened. So one number says what a peer has yet to hear, however long it has been away.
+
+// updatesTimeout is how long a peer may take to store one batch, apart from its travel time.
+const updatesTimeout = 2 * time.Second
+
+// A listener is a peer that gets this host's updates.
+type listener struct {
+	since  uint32 // it has all updates from before this round
+	isBusy bool   // a call is under way
+}
+
+// sendUpdates starts a call in a group to each peer for which there is updates. A slow peer delays no other.
+func (k *Keeper) sendUpdates(ctx context.Context, calls *panics.Group) {
+	s := k.state.Load()
+	round := k.engine.NextBindingRound()
+	updatesSince := make(map[uint32][]batch) // Most peers need the same.
+	for _, peer := range s.listPeers() {
+		since, isFree := k.beginUpdates(peer.ID)
+		if !isFree {
+			continue
+		}
+		updates, isKnown := updatesSince[since]
+		if !isKnown {
+			changed := k.onlyShared(k.engine.BindingUpdates(since, time.Now()))
+			updates = slices.Collect(encodeInBatches(changed, maxBatch))
+			updatesSince[since] = updates
+		}
+		if len(updates) == 0 {
+			k.endUpdates(peer.ID, round)
+			continue
+		}
+		calls.Go(ctx, func() {
+			heard := since
+			if k.sendBatches(ctx, targetOf(peer), updates) == nil {
+				heard = round
+			}
+			k.endUpdates(peer.ID, heard)
+		})
+	}
+
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	maps.DeleteFunc(k.listeners, func(id string, l *listener) bool { return !l.isBusy && s.Cluster.Peer(id) == nil })
+}
+
+// beginUpdates returns since which round a peer lacks the updates, unless a call to it is under way.
+func (k *Keeper) beginUpdates(peer string) (since uint32, isFree bool) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	l := k.listeners[peer]
+	if l == nil {
+		l = new(listener)
+		k.listeners[peer] = l
+	}
+	if l.isBusy {
+		return 0, false
+	}
+	l.isBusy = true
+	return l.since, true
+}
+
+// endUpdates records that a peer has the updates from before a round.
+func (k *Keeper) endUpdates(peer string, round uint32) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	*k.listeners[peer] = listener{since: round}
+}
+
+func (k *Keeper) sendBatches(ctx context.Context, peer rpc.Target, updates []batch) error {
+	for _, b := range updates {
+		ctx, cancel := context.WithTimeout(ctx, updatesTimeout+k.travelTime())
+		err := k.cfg.Call(ctx, peer, pathUpdates, b, nil)
+		cancel()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// receiveUpdates responds to a peer's updates. Those of a service that is not persistent here are dropped. If it becomes so,
+// this host fetches all of its bindings.
+func (k *Keeper) receiveUpdates(_ context.Context, _ string, updates batch) (none struct{}, err error) {
+	k.mergeShared(updates)
+	return none, nil
+}
+
+// mergeShared gives the engine the bindings that a peer has just sent.
+func (k *Keeper) mergeShared(b batch) {
+	s := k.state.Load()
+	maps.DeleteFunc(b, func(service string, _ []byte) bool { return !s.isShared(service) })
+	k.merge(b, time.Now())
+}
