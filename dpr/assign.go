@@ -17,13 +17,13 @@ type assigner struct {
 // former is the assignment that the flow leaves, or nil if it has none.
 func (as *assigner) assignFlow(p *Packet, j *job, former *assignment, peer PeerID, isRelayed bool) PeerID {
 	if former != nil && former.entry != nil { // only an Offload replaces a flow in one step
-		as.unbindFlow(j, former)
+		as.unassignFlow(j, former)
 		former = nil
 	}
-	peer, isRepeated, isBound := as.engine.store.assign(as, p, j, former, peer, isRelayed)
-	if !isBound {
+	peer, isRepeated, isAssigned := as.engine.store.assign(as, p, j, former, peer, isRelayed)
+	if !isAssigned {
 		if former != nil {
-			as.unbindFlow(j, former)
+			as.unassignFlow(j, former)
 		}
 		if as.balancer.LocalExcluded && !as.isDirect(j) {
 			as.refuseFlow(p, j)
@@ -48,8 +48,8 @@ func (as *assigner) refuseFlow(p *Packet, j *job) {
 	as.sender.refuse(p, j.hdr)
 }
 
-// unbindFlow forgets a flow.
-func (as *assigner) unbindFlow(j *job, b *assignment) {
+// unassignFlow forgets a flow.
+func (as *assigner) unassignFlow(j *job, b *assignment) {
 	if b.entry != nil {
 		as.view.countClosed(b.entry)
 		j.shard.Delete(b.entry)
@@ -58,9 +58,9 @@ func (as *assigner) unbindFlow(j *job, b *assignment) {
 	}
 }
 
-// rebindOpenFlow assigns a flow to another peer, with which its client has completed the handshake, and sends the client's
+// reassignOpenFlow assigns a flow to another peer, with which its client has completed the handshake, and sends the client's
 // packet there.
-func (as *assigner) rebindOpenFlow(p *Packet, j *job, b *assignment, peer PeerID) {
+func (as *assigner) reassignOpenFlow(p *Packet, j *job, b *assignment, peer PeerID) {
 	as.assignFlow(p, j, b, peer, false)
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
 		j.shard.Move(entry, flowtable.Class(as.tracker.openState(entry)), as.millis)
@@ -117,7 +117,7 @@ func (as *assigner) endSupervision(j *job, b *assignment) {
 		return
 	}
 	if b.entry == nil {
-		as.unbindFlow(j, b)
+		as.unassignFlow(j, b)
 		// A retransmitted SYN may be behind the ACK in the queue. Without an entry it would open a new flow, and the kernel
 		// would send the ACK to that flow's peer. The entry is not counted as load, and a full table does without it.
 		j.shard.Insert(j.key, *j.hash, as.millis, new(localPendingEntry(b.ISN)))

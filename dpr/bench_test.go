@@ -73,7 +73,7 @@ func benchUDP(size int) []byte {
 	return dprtest.UDP(client, vip, dprtest.Options{Payload: make([]byte, size-28)})
 }
 
-// A feeder passes packets to an engine. It writes only the headers, from a binding with a
+// A feeder passes packets to an engine. It writes only the headers, from a template with a
 // flow's number in it: a device would have written the rest.
 type feeder struct {
 	engine  *dpr.Engine

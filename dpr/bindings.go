@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/util/rendezvous"
 )
 
-// A bindingTable has the persistence bindings of all services. A binding binds a client to a host, whichever address
+// A bindingTable has the persistence bindings of all services. A binding ties a client to a host, whichever address
 // the client dials. The table has those of the whole cluster, since package persist copies them between the hosts.
 //
 // The key of a binding has only a client and a service.
@@ -273,7 +273,7 @@ func (s *bindingSlot) rank(host uint32) uint64 {
 	return rendezvous.Score(rendezvous.Score(s.key.Client[0], s.key.Client[1]), uint64(host))
 }
 
-// proveClient handles the updates that the client of a flow has completed a handshake with this host's server. It renews
+// proveClient records that the client of a flow has completed a handshake with this host's server. It renews
 // the client's binding, or else binds the client to this host. It moves nobody, since the kernel may have taken the
 // connection without a router.
 func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {

@@ -28,6 +28,6 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 		return false
 	}
 	r.engine.refusals.store(hash, refused, r.now)
-	r.assigner.unbindFlow(&j, b)
+	r.assigner.unassignFlow(&j, b)
 	return true
 }

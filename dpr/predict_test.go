@@ -125,7 +125,7 @@ func drawPredictable(rt *rapid.T) (plain, other dpr.Packet) {
 
 // Connections begin, go on, end and are forgotten on several goroutines at once. There are
 // more than the table has room for. Packets in the middle of a connection are handled
-// without a lock, and each must go where its flow is bound.
+// without a lock, and each must go where its flow is assigned.
 func TestPredictionFromSeveralGoroutines(t *testing.T) {
 	b := newFixture(t, dpr.Config{MaxFlows: 20, Services: []dpr.Service{
 		{Name: "other", Proto: dpr.TCP, Port: 81, Addrs: []netip.Addr{vip.Addr()}},

@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
-// A goroutine may have loaded its view of the peers before another one binds a flow to a
+// A goroutine may have loaded its view of the peers before another one assigns a flow to a
 // new peer.
 func TestFlowYoungerThanTheBatch(t *testing.T) {
 	b := newFixture(t, dpr.Config{})

@@ -128,8 +128,8 @@ func (f *fleet) fillTable(table *countTable) {
 	table.add("pings a second when idle", idle.pings, 0)
 	table.addCalls("a second when idle", idle, 0)
 
-	// A restart costs about two calls for each host whose failover peer the restarted one is. Those are three on average, but
-	// up to nine among 64, so one restart says little.
+	// A restart costs about two calls for each host whose failover peer the restarted one is. Those are three on
+	// average, but up to nine among 64, so one restart says little.
 	const restarts = 4
 	restart := f.measure(func() {
 		for _, h := range f.hosts[len(f.hosts)-restarts:] {
@@ -185,7 +185,7 @@ func (f *fleet) kill(victim *fleetHost) {
 	require.Len(f.t, f.standbysOf(victim), 1)
 }
 
-// forget retires a dead host at one peer, which has to spread the news.
+// forget retires a dead host at one peer, which has to tell the others.
 func (f *fleet) forget(dead *fleetHost) {
 	require.NoError(f.t, f.hosts[0].router.Node().Forget(dead.id))
 	f.awaitRetirement(dead)

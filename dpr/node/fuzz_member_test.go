@@ -64,7 +64,7 @@ var (
 	}, unclaimable...)
 	onlyNetwork = netip.MustParsePrefix("192.0.2.0/24")
 	rpcPaths    = []string{
-		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/end", "/templates/news", "/templates/page",
+		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/end", "/bindings/updates", "/bindings/page",
 		"/program/x", "/unknown",
 	}
 )

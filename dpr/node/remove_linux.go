@@ -34,7 +34,7 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 // The connections that need what is removed end: Remove resets them here, and the peers do the same.
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
-// Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified passes the news on.
+// Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified tells the others.
 // That takes a few seconds, and up to a minute if peers do not respond. If ctx is done before a peer has responded, Remove
 // removes nothing, and its error wraps that of ctx.
 //

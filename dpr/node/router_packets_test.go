@@ -21,7 +21,7 @@ func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
 		relief.FailOpen()
 		require.Equal(t, 1, s.failOpens)
 		require.NotZero(t, n.Status().LastBehind)
-		require.True(t, n.lag.Check(now.Add(time.Second), n.cfg.Logger), "the repeats of the last SYNs stay, too")
+		require.True(t, n.lag.Check(now.Add(time.Second), n.cfg.Logger), "the retransmissions of the last SYNs stay, too")
 		require.Contains(t, s.logged(), "router-behind")
 		require.False(t, n.lag.Check(time.Now().Add(datapath.LagMemory), n.cfg.Logger))
 		require.Contains(t, s.logged(), "router-keeps-up")

@@ -171,12 +171,12 @@ func (l peerLog) logTakeover(was, p *cluster.Peer, now time.Time) {
 
 func (l peerLog) logSync(was, p *cluster.Peer) {
 	hadFailed := was != nil && was.SyncFailed
-	isNews := !hadFailed || was.SyncSlow != p.SyncSlow
+	hasChanged := !hadFailed || was.SyncSlow != p.SyncSlow
 	switch {
-	case p.SyncSlow && isNews:
+	case p.SyncSlow && hasChanged:
 		l.logger.Warn("a peer accepts connections but does not respond to queries in time, so this host may reset connections that it serves: "+
 			"see its log, and give its router more processor time", "peer", p.ID, "at", p.Node)
-	case p.SyncFailed && isNews:
+	case p.SyncFailed && hasChanged:
 		l.logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
 			"peer", p.ID, "at", p.Node)
 	case hadFailed && !p.SyncFailed && p.State == cluster.Alive:

@@ -243,7 +243,7 @@ func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
 			var info *unix.TCPInfo
 			require.NoError(t, socket.Control(func(fd uintptr) { info, err = unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO) }))
 			require.NoError(t, err)
-			require.Zero(t, info.Total_retrans, "SYNs repeated until %s served", c.host)
+			require.Zero(t, info.Total_retrans, "SYNs retransmitted until %s served", c.host)
 			if c.host == "b" {
 				servedByB++
 			} else {

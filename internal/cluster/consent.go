@@ -27,8 +27,8 @@ func (m *Machine) mayConsent(p *peer) bool {
 	return m.since(p.lastReport) < m.cfg.GracePeriod || p.detector.responses < soundPings
 }
 
-// isAboutToTakeOver reports whether this host is the first failover peer, and waits only for its last ping. It asks for consent
-// meanwhile, so that asking costs no time.
+// isAboutToTakeOver reports whether this host is the first failover peer, and waits only for its last ping. It asks for
+// consent meanwhile, so that asking costs no time.
 func (m *Machine) isAboutToTakeOver(owner *peer) bool {
 	return owner.detector.lostPings == maxLostPings-1 && m.mayTakeOver(owner) && m.countAhead(&m.self, owner.Member) == 0
 }

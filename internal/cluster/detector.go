@@ -225,8 +225,8 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
-// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is no failover peer, or
-// if its router has just started.
+// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is not a
+// failover peer, or if its router has just started.
 func (m *Machine) presumedStateOf(p *peer) State {
 	d := &p.detector
 	mayServeFlows := !d.respondingSince.IsZero() && !d.routerless

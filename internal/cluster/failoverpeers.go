@@ -9,12 +9,13 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// All hosts hear all, but few act. A host's failover peers are the first three of its peers that report. Those that could take
-// it over come first, and among equals their rank decides. Only the failover peers ping the host often, take it over, and tell the
-// others that it is gone. So the work for one host's fault grows with the cluster, and not with its square.
+// All hosts hear all, but few act. A host's failover peers are the first three of its peers that report. Those that
+// could take it over come first, and among equals their rank decides. Only the failover peers ping the host often, take
+// it over, and tell the others that it is gone. So the work for one host's fault grows with the cluster, and not with
+// its square.
 //
-// Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more than three
-// may take themselves for failover peers.
+// Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more
+// than three may take themselves for failover peers.
 
 // maxFailoverPeers is the number of a host's failover peers. So two of them can fail together with it.
 const maxFailoverPeers = 3
@@ -56,7 +57,8 @@ func ListWilling(owner *reports.Member, members []reports.Member) (willing []*re
 	return willing
 }
 
-// countAhead returns how many hosts come before a candidate among an owner's failover peers. It stops counting at maxFailoverPeers.
+// countAhead returns how many hosts come before a candidate among an owner's failover peers. It stops counting at
+// maxFailoverPeers.
 func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
 	candidateIsAble := m.isAble(candidate, owner)
 	candidateRank := rankOf(candidate, owner)
@@ -136,15 +138,15 @@ func (m *Machine) describeSelf(in *Input) reports.Member {
 	return self
 }
 
-// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its failover peers tell all hosts. Any other host
-// tells only the failover peers, and only if tellsFailoverPeers says that they may not have the news.
+// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its failover peers tell all hosts. Any
+// other host tells only the failover peers, and only if tellsFailoverPeers says that they may not know it yet.
 func (m *Machine) spreadDeparture(gone *peer, tellsFailoverPeers bool) {
 	tellsAll := m.isFailoverPeer(&m.self, gone.Member)
 	for _, p := range m.peers {
 		if tellsAll {
-			p.sync.newsAt = m.now
+			p.sync.updateAt = m.now
 		} else if tellsFailoverPeers && m.isFailoverPeer(p.Member, gone.Member) {
-			p.sync.newsAt = m.now
+			p.sync.updateAt = m.now
 		}
 	}
 }

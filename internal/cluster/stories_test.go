@@ -128,7 +128,7 @@ func TestAllHostsShowATakenOverHostAsUnreachable(t *testing.T) {
 			withoutVerdict++
 		}
 	}
-	require.Equal(t, 3, withoutVerdict, "the hosts that are no heirs")
+	require.Equal(t, 3, withoutVerdict, "the hosts that are not failover peers")
 }
 
 func TestRestartedRouterShowsADeadHostAsDead(t *testing.T) {
@@ -250,8 +250,8 @@ func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
 	}
 }
 
-// The new router responds to the failover peer before it has heard the owner. After a short restart, the failover peer does not even know
-// yet that the router is new.
+// The new router responds to the failover peer before it has heard the owner. After a short restart, the failover peer
+// does not even know yet that the router is new.
 func TestWitnessMayRestartItsRouter(t *testing.T) {
 	for name, tt := range map[string]struct {
 		pause  time.Duration
@@ -523,7 +523,7 @@ func TestTakeoverEnds(t *testing.T) {
 			s.powerOff(a)
 			s.runFor(time.Minute)
 			standby := s.standbyOf(a)
-			require.NotEqual(t, 2, standby.n, "the news must travel")
+			require.NotEqual(t, 2, standby.n, "the update must travel")
 			s.stopRouter(standby) // which must not make it last longer
 			s.startRouter(standby)
 			s.timeUntil(time.Minute, s.isTaken(a))

@@ -37,7 +37,7 @@ type flowSync struct {
 // A peerSync is the state of the syncs with one peer.
 type peerSync struct {
 	startedAt    time.Time // when its router was first heard
-	newsAt       time.Time // when this host last learnt of a departure that it should tell this peer of
+	updateAt     time.Time // when this host last learnt of a departure that it should tell this peer of
 	lastFlows    time.Time // when the last successful sync of flows was sent
 	lastRecords  time.Time // when the last successful sync of any kind was sent; each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
@@ -141,7 +141,7 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	needsFirst := s.lastFlows.Before(latest(m.sync.dirtyAt, s.startedAt))
 	needsSecond := !isSynced && !m.now.Before(m.settledAt())
 	isFailing := s.failed || !s.failingSince.IsZero()
-	hasUpdates := !s.lastRecords.After(s.newsAt)
+	hasUpdates := !s.lastRecords.After(s.updateAt)
 	mayAskAgain := m.since(s.lastRecords) >= m.periods(idlePeriods)
 	switch {
 	case needsFirst, needsSecond, isFailing:
@@ -153,8 +153,8 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	}
 }
 
-// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only failover peers
-// are asked.
+// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only
+// failover peers are asked.
 func (m *Machine) needsRecordsOf(p *peer) bool {
 	// The peer may have seen hosts die whose votes this one still counts.
 	if m.hasLongLackedQuorum() && m.isFailoverPeer(p.Member, &m.self) {

@@ -70,10 +70,10 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 		want                 string
 		isOnly               bool
 	}{
-		"only its heirs know":       {all, []string{"b", "c"}, context.DeadlineExceeded, "x is unreachable from b, c: it is switched off", true},
-		"it was the only peer":      {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
-		"nobody knows":              {all, nil, context.DeadlineExceeded, "in the firewalls", false},
-		"it is back without router": {all, []string{"b", "c"}, syscall.ECONNREFUSED, "no router is running there", false},
+		"only its failover peers know": {all, []string{"b", "c"}, context.DeadlineExceeded, "x is unreachable from b, c: it is switched off", true},
+		"it was the only peer":         {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
+		"nobody knows":                 {all, nil, context.DeadlineExceeded, "in the firewalls", false},
+		"it is back without router":    {all, []string{"b", "c"}, syscall.ECONNREFUSED, "no router is running there", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -28,7 +28,7 @@ import (
 type Target struct {
 	ID   string
 	Addr netip.AddrPort
-	// AnyID accepts whichever host of the cluster is at Addr, for news that is meant for all of them.
+	// AnyID accepts whichever host of the cluster is at Addr, for an update that is meant for all of them.
 	AnyID bool
 	Lane  Lane
 }

@@ -50,7 +50,7 @@ func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 }
 
 // SpreadUnreplied is MoveUnreplied for several hosts at once, and only for some of their flows.
-func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts []rpc.Target, r ReleaseRequest, only BoundFlows) {
+func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts []rpc.Target, r ReleaseRequest, only AssignedFlows) {
 	var asking panics.Group
 	defer asking.Wait()
 	for _, host := range hosts {
@@ -80,22 +80,22 @@ func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	}
 }
 
-// BoundFlows has sets of flows, by the ID of the host that serves them. This host's ID is empty.
-type BoundFlows map[string]map[dpr.FlowKey]bool
+// AssignedFlows has sets of flows, by the ID of the host that serves them. This host's ID is empty.
+type AssignedFlows map[string]map[dpr.FlowKey]bool
 
-// ListBound returns the flows of a service that this host knows now.
-func (s *Syncer) ListBound(service string) BoundFlows {
-	bound := make(BoundFlows)
+// ListAssigned returns the flows of a service that this host knows now.
+func (s *Syncer) ListAssigned(service string) AssignedFlows {
+	assigned := make(AssignedFlows)
 	for f := range s.engine.Control().DescribeFlows(time.Now()) {
 		if f.Service != service {
 			continue
 		}
-		if bound[f.Peer] == nil {
-			bound[f.Peer] = make(map[dpr.FlowKey]bool)
+		if assigned[f.Peer] == nil {
+			assigned[f.Peer] = make(map[dpr.FlowKey]bool)
 		}
-		bound[f.Peer][f.FlowKey] = true
+		assigned[f.Peer][f.FlowKey] = true
 	}
-	return bound
+	return assigned
 }
 
 // ListUDP responds to a peer with the UDP flows that this host serves at some of that peer's frontends.
@@ -105,12 +105,12 @@ func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) 
 	return groupFlows(flows), err
 }
 
-// MoveUnserved forgets the UDP flows of a service that are bound to one of the peers, although that peer does not have
+// MoveUnserved forgets the UDP flows of a service that are assigned to one of the peers, although that peer does not have
 // them. A peer that has removed the service drops their datagrams, and nothing else would tell their clients. If a peer
 // does not respond, its flows stay until the next call.
 func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r ReleaseRequest) {
 	engine := s.engine.Control()
-	bound := s.ListBound(r.Service)
+	assigned := s.ListAssigned(r.Service)
 	var asking panics.Group
 	defer asking.Wait()
 	for _, peer := range peers {
@@ -120,7 +120,7 @@ func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r Release
 			if host == dpr.NoPeer || s.call(ctx, peer, PathListUDP, r.Frontends, &served) != nil {
 				return
 			}
-			unserved := bound[peer.ID]
+			unserved := assigned[peer.ID]
 			for _, g := range served {
 				for _, flow := range g.Flows {
 					delete(unserved, flow)

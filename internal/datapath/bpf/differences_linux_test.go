@@ -132,7 +132,7 @@ var differences = []difference{
 	},
 	{
 		"handshakes after a reset",
-		"The programs record neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up. " +
+		"The programs record neither a peer's resets nor a SYN that stays here, so they take the next SYN for a retransmitted or a new one. Its client has given up. " +
 			"An engine that cannot ask the sockets also ends a connection at its server's first reset, and takes a second one for a refusal.",
 		func(x *trial) bool {
 			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {

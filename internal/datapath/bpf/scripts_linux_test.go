@@ -162,7 +162,7 @@ func (s *diffHost) scripts(family int) (all []script) {
 		add("strays", false, (*dialogue).addStrays)
 		add("the host sends first", false, (*dialogue).sendFirst)
 		if r.chosen != 0 {
-			add("repeated SYN", false, func(d *dialogue) {
+			add("retransmitted SYN", false, func(d *dialogue) {
 				d.addRequests(dprtest.TCP(d.client, d.web, syn))
 				d.begin()
 				d.exchange(data)

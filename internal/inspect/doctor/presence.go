@@ -14,8 +14,8 @@ const (
 )
 
 // MergeUnreachable takes the findings of all hosts, and leaves only one about each host that some find unreachable, that
-// none finds on, and that has no findings of its own. Hosts that are not its failover peers may have no verdict yet, and then
-// they suspect firewalls and keys.
+// none finds on, and that has no findings of its own. Hosts that are not its failover peers may have no verdict yet,
+// and then they suspect firewalls and keys.
 func MergeUnreachable(list []Finding) []Finding {
 	unreachableFrom := make(map[string][]string)
 	isOn := make(map[string]bool)

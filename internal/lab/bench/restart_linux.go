@@ -27,7 +27,7 @@ const (
 
 	// synSpacing is the time between two of the client's SYNs, and so the resolution of a gap.
 	synSpacing = 20 * time.Millisecond
-	// firstTryTimeout ends a dial before its SYN is repeated.
+	// firstTryTimeout ends a dial before its SYN is retransmitted.
 	firstTryTimeout = 900 * time.Millisecond
 	// calmTime is how long the routers are left alone before a restart, so that it is not taken for a crash loop.
 	calmTime = 3 * time.Second

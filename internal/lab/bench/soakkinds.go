@@ -43,7 +43,7 @@ func soakKinds() []soakKind {
 		{name: "RST after the SYN", packets: [][]byte{open, tcp(rst, 101, 0)}},
 		{name: "RST to a SYN of no connection", packets: [][]byte{tcp(rst|ack, 101, 0)}},
 		{name: "SYN alone", packets: [][]byte{open}},
-		{name: "SYN repeated", packets: [][]byte{open, open, open, open}},
+		{name: "SYN retransmitted", packets: [][]byte{open, open, open, open}},
 		{name: "established and silent", packets: [][]byte{open, established}},
 		{name: "ports used again after FIN", packets: [][]byte{open, established, tcp(ack|fin, 101, 0), tcp(syn, 900, 0), tcp(ack, 901, 0), tcp(ack|fin, 901, 0)}},
 		{name: "one datagram", packets: [][]byte{udp}},

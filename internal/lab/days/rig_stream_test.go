@@ -23,7 +23,7 @@ type listener struct {
 func (l listener) Accept() (net.Conn, error) { return l.get() }
 func (l listener) Addr() net.Addr            { return l.addr }
 
-// dial connects to a peer's listener. It repeats a lost SYN every second.
+// dial connects to a peer's listener. It retransmits a lost SYN every second.
 func (p *process) dial(ctx context.Context, to netip.AddrPort) (conn net.Conn, err error) {
 	for pause := 2 * wireDelay; conn == nil && err == nil; pause = time.Second {
 		if !cadence.Sleep(ctx, pause) {

@@ -188,7 +188,7 @@ func (s *site) requireShareOfPeers(to *host) {
 	}
 }
 
-// attack makes handshakes with a host until stop is called. It repeats each SYN at once, as if no reply had come, and
+// attack makes handshakes with a host until stop is called. It retransmits each SYN at once, as if no reply had come, and
 // ignores the first reply. Then it completes the handshake with whoever replies, and has the server end the connection.
 func (s *site) attack(to *host) (stop func()) {
 	replies, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")

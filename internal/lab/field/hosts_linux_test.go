@@ -45,7 +45,8 @@ var hostSituations = []situation{
 		},
 	},
 	{
-		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client retransmits its SYN.
+		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client retransmits
+		// its SYN.
 		name: "replies-lost-ipv6", warns: []string{logtest.Redispatches},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)

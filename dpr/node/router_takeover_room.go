@@ -26,15 +26,15 @@ func (r *router) countLasting(peer *reports.Member) (n int) {
 	return n
 }
 
-// findBequest returns what this host's standby would have to add to its table.
-func (r *router) findBequest(now time.Time) reports.Bequest {
+// findTakeoverFlows counts the flows that this host's standby would have to add to its table.
+func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	if len(r.view.Load().inUse) == 0 { // An idle router must stay cheap.
-		return reports.Bequest{}
+		return reports.TakeoverFlows{}
 	}
 	members := r.table.Members(now)
 	standby := status.FindStandby(members, r.standby.SharesLink)
 	if standby == nil {
-		return reports.Bequest{}
+		return reports.TakeoverFlows{}
 	}
 	flows := 0
 	for i := range members {
@@ -44,20 +44,20 @@ func (r *router) findBequest(now time.Time) reports.Bequest {
 		}
 	}
 	if flows == 0 {
-		return reports.Bequest{}
+		return reports.TakeoverFlows{}
 	}
-	return reports.Bequest{Standby: reports.HashHost(standby.ID), Flows: uint32(flows)}
+	return reports.TakeoverFlows{Standby: reports.HashHost(standby.ID), Count: uint32(flows)}
 }
 
-// addTakeoverUsage adds flowcount.AfterTakeover to the usage of the tables, for the peer with the largest bequest.
+// addTakeoverUsage adds flowcount.AfterTakeover to the usage of the tables, for the peer that would add the most flows.
 func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 	self := reports.HashHost(r.cfg.ID)
 	peers := r.view.Load().cluster.Peers
 	inherited := 0
 	for i := range peers {
 		// The flows of a peer that is silent may be in the table already.
-		if p := &peers[i]; p.State == cluster.Alive && p.Bequest.Standby == self {
-			inherited = max(inherited, int(p.Bequest.Flows))
+		if p := &peers[i]; p.State == cluster.Alive && p.TakeoverFlows.Standby == self {
+			inherited = max(inherited, int(p.TakeoverFlows.Count))
 		}
 	}
 	if inherited == 0 {
