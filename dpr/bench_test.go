@@ -76,31 +76,31 @@ func benchUDP(size int) []byte {
 // A feeder passes packets to an engine. It writes only the headers, from a template with a
 // flow's number in it: a device would have written the rest.
 type feeder struct {
-	engine  *dpr.Engine
-	pkts    []dpr.Packet
-	proto   *benchProto
-	binding []byte
-	now     time.Time
+	engine   *dpr.Engine
+	pkts     []dpr.Packet
+	proto    *benchProto
+	template []byte
+	now      time.Time
 }
 
-func newFeeder(e *dpr.Engine, proto *benchProto, binding []byte, batch int) *feeder {
-	f := &feeder{engine: e, pkts: dpr.NewPackets(batch, 2048), proto: proto, binding: binding, now: time.Now()}
+func newFeeder(e *dpr.Engine, proto *benchProto, template []byte, batch int) *feeder {
+	f := &feeder{engine: e, pkts: dpr.NewPackets(batch, 2048), proto: proto, template: template, now: time.Now()}
 	for i := range f.pkts {
-		copy(f.pkts[i].Buf[dpr.Headroom:], binding)
+		copy(f.pkts[i].Buf[dpr.Headroom:], template)
 	}
 	return f
 }
 
 func (f *feeder) run(n int, flow func(i int) uint32) {
-	headers := f.binding[:min(len(f.binding), 64)]
+	headers := f.template[:min(len(f.template), 64)]
 	var h header.Packet
-	h.Parse(f.binding)
+	h.Parse(f.template)
 	tuple := header.PackedTuple{Src: header.AddrWords(&h.Src), Dst: header.AddrWords(&h.Dst), DstPort: h.DstPort}
 	for i := 0; i < n; i += len(f.pkts) {
 		pkts := f.pkts[:min(len(f.pkts), n-i)]
 		for k := range pkts {
 			p := &pkts[k]
-			p.Off, p.From, p.Len = dpr.Headroom, 0, len(f.binding)
+			p.Off, p.From, p.Len = dpr.Headroom, 0, len(f.template)
 			copy(p.Buf[p.Off:], headers)
 			n := flow(i + k)
 			if h.TCPFlags == header.SYN { // the engine verifies its checksums

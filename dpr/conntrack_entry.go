@@ -72,7 +72,7 @@ func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
 	return flowtable.Start{Class: flowtable.Class(flowstate.Embryonic), Peer: uint32(peer), Word: h.Seq, Seq: h.Seq + segmentLen(h)}
 }
 
-// localPendingEntry returns the entry that keeps the repetitions of a SYN on this host. Only an engine with an Offload
+// localPendingEntry returns the entry that keeps the retransmissions of a SYN on this host. Only an engine with an Offload
 // needs it.
 func localPendingEntry(isn uint32) flowtable.Start {
 	return flowtable.Start{Class: flowtable.Class(flowstate.LocalPending), Peer: uint32(ThisHost), Word: isn, Seq: isn + 1}

@@ -70,17 +70,17 @@ var blindPackets = map[dprtest.Flags][]byte{}
 
 // putClientSegment fills p with a client's packet. Packets with an ACK carry 10 bytes of data.
 func putClientSegment(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, seq uint32) {
-	binding := blindPackets[flags]
-	if binding == nil {
+	template := blindPackets[flags]
+	if template == nil {
 		n := 0
 		if flags&ack != 0 {
 			n = 10
 		}
-		binding = tcp(flags, 0, n)
-		blindPackets[flags] = binding
+		template = tcp(flags, 0, n)
+		blindPackets[flags] = template
 	}
 	p.Off, p.From, p.GSO = dpr.Headroom, 0, dpr.GSO{}
-	p.Len = copy(p.Buf[p.Off:], binding)
+	p.Len = copy(p.Buf[p.Off:], template)
 	copy(p.Bytes()[12:], from.Addr().AsSlice())
 	binary.BigEndian.PutUint16(p.Bytes()[20:], from.Port())
 	binary.BigEndian.PutUint32(p.Bytes()[24:], seq)

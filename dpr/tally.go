@@ -42,7 +42,7 @@ func (c *callState) countTry(j *job, s *handshake) {
 // countSupervised counts a handshake that its client has completed under supervision.
 func (c *callState) countSupervised(j *job, s *handshake) {
 	path := c.tallyOf(j, s.host())
-	triedUsualWay := s.wasRepeated() && s.host() == s.tries[0].host
+	triedUsualWay := s.wasRetransmitted() && s.host() == s.tries[0].host
 	switch {
 	case s.hasWaited && s.isAtSession():
 		path.settled.Add(1)

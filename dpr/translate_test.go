@@ -473,16 +473,16 @@ func TestTranslationAllocatesNothing(t *testing.T) {
 			from := netip.AddrPortFrom(c.outer.Client.Addr(), 1)
 			in = append(in, dprtest.TCP(from, c.outer.Frontend, dprtest.Options{Flags: syn, Seq: seq}), dprtest.TCP(from, c.outer.Frontend, dprtest.Options{Flags: rst, Seq: seq + 1}))
 		}
-		var bindings []dpr.Packet
+		var templates []dpr.Packet
 		for _, b := range in {
-			bindings = append(bindings, c.arriving(b))
+			templates = append(templates, c.arriving(b))
 		}
 		for _, b := range append(dprtest.Fragment(dprtest.UDP(inner.Frontend, inner.Client, long), 1280), dprtest.TCP(c.inner.Frontend, c.inner.Client, o)) {
-			bindings = append(bindings, packet(b))
+			templates = append(templates, packet(b))
 		}
-		pkts := dpr.NewPackets(len(bindings), 2048)
+		pkts := dpr.NewPackets(len(templates), 2048)
 		require.Zero(t, testing.AllocsPerRun(20, func() {
-			for i, p := range bindings {
+			for i, p := range templates {
 				copy(pkts[i].Buf, p.Buf)
 				p.Buf = pkts[i].Buf
 				pkts[i] = p
@@ -490,7 +490,7 @@ func TestTranslationAllocatesNothing(t *testing.T) {
 			c.Process(pkts, c.now)
 		}))
 		for i := range pkts {
-			require.NotEqual(t, endsIn(bindings[i]), endsIn(pkts[i]), "packet %d", i)
+			require.NotEqual(t, endsIn(templates[i]), endsIn(pkts[i]), "packet %d", i)
 		}
 	})
 }
