@@ -9,12 +9,17 @@
 package flowsync
 
 import (
+	"iter"
 	"log/slog"
+	"net/netip"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
@@ -43,9 +48,23 @@ type QueryStats struct {
 	Received uint64
 }
 
+// An Engine has the methods of [dpr.Control] that a Syncer uses.
+type Engine interface {
+	AddFlow(f *dpr.FlowRecord, now time.Time) (ok bool)
+	DescribeFlows(now time.Time) iter.Seq[dpr.FlowInfo]
+	IsQUIC(name string) bool
+	ListsAsDirect(name string, client netip.Addr) bool
+	PeerID(host string) dpr.PeerID
+	RedirectedFlows() iter.Seq[dpr.FlowQuery]
+	SetSocketState(q *dpr.FlowQuery, socket flowstate.SocketState, now time.Time)
+	TakeQueries(list []dpr.FlowQuery) []dpr.FlowQuery
+	UnassignFlow(tuple dpr.FlowKey, host dpr.PeerID)
+	Usage() map[flowcount.Table]flowcount.Usage
+}
+
 // A Syncer does this work for one router. Several goroutines may call its methods at once.
 type Syncer struct {
-	engine   *dpr.Engine
+	engine   Engine
 	datapath datapath.Datapath
 	replies  dpr.Writer
 	call     rpc.CallFunc
@@ -65,7 +84,7 @@ type Syncer struct {
 }
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.
-func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call rpc.CallFunc, log *slog.Logger) *Syncer {
+func New(engine Engine, path datapath.Datapath, replies dpr.Writer, call rpc.CallFunc, log *slog.Logger) *Syncer {
 	return &Syncer{
 		engine:   engine,
 		datapath: path,

@@ -27,7 +27,7 @@ const quicIdleTimeout = 30 * time.Second
 func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseRequest) ([]Group, error) {
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, r.Frontends, r.Frontends)
 	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool { return serviceOf(&f, own.Services) != r.Service })
-	isQUIC := s.engine.Control().IsQUIC(r.Service)
+	isQUIC := s.engine.IsQUIC(r.Service)
 	for i := range flows {
 		if isQUIC && flows[i].ClientIdle >= quicIdleTimeout {
 			s.datapath.ReleaseFlow(flows[i].FlowKey)
@@ -35,7 +35,7 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 	}
 
 	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool {
-		return !f.Unreplied || s.engine.Control().ListsAsDirect(r.Service, f.Client.Addr())
+		return !f.Unreplied || s.engine.ListsAsDirect(r.Service, f.Client.Addr())
 	})
 	for i := range flows {
 		s.datapath.ReleaseFlow(flows[i].FlowKey)
@@ -65,7 +65,7 @@ func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts 
 
 func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest, mayMove func(dpr.FlowKey) bool) {
 	var released []Group
-	host := s.engine.Control().PeerID(from.ID)
+	host := s.engine.PeerID(from.ID)
 	if from.ID == own.ID {
 		released, _ = s.Release(ctx, own, r)
 	} else if host == dpr.NoPeer || s.call(ctx, from, PathRelease, r, &released) != nil {
@@ -74,7 +74,7 @@ func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	for _, g := range released {
 		for _, flow := range g.Flows {
 			if mayMove(flow) {
-				s.engine.Control().UnassignFlow(flow, host)
+				s.engine.UnassignFlow(flow, host)
 			}
 		}
 	}
@@ -86,7 +86,7 @@ type AssignedFlows map[string]map[dpr.FlowKey]bool
 // ListAssigned returns the flows of a service that this host knows now.
 func (s *Syncer) ListAssigned(service string) AssignedFlows {
 	assigned := make(AssignedFlows)
-	for f := range s.engine.Control().DescribeFlows(time.Now()) {
+	for f := range s.engine.DescribeFlows(time.Now()) {
 		if f.Service != service {
 			continue
 		}
@@ -109,14 +109,13 @@ func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) 
 // them. A peer that has removed the service drops their datagrams, and nothing else would tell their clients. If a peer
 // does not respond, its flows stay until the next call.
 func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r ReleaseRequest) {
-	engine := s.engine.Control()
 	assigned := s.ListAssigned(r.Service)
 	var asking panics.Group
 	defer asking.Wait()
 	for _, peer := range peers {
 		asking.Go(ctx, func() {
 			var served []Group
-			host := engine.PeerID(peer.ID)
+			host := s.engine.PeerID(peer.ID)
 			if host == dpr.NoPeer || s.call(ctx, peer, PathListUDP, r.Frontends, &served) != nil {
 				return
 			}
@@ -127,7 +126,7 @@ func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r Release
 				}
 			}
 			for flow := range unserved {
-				engine.UnassignFlow(flow, host)
+				s.engine.UnassignFlow(flow, host)
 			}
 		})
 	}

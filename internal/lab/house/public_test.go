@@ -20,7 +20,7 @@ const notPromised = "(not promised)"
 // experimental is in the comment of each name or package that programs may use, although it may change.
 const experimental = "is experimental"
 
-// A reader of go doc does not see the name of a file, so each name in a file door.go says that it is not promised.
+// A reader of go doc does not see the name of a file, so each name in a file control.go says that it is not promised.
 // The members of such a type would bury the library, so go doc must not show them at all.
 // All other names are promised. Their signatures must name nothing that may change: no internal package, and no name
 // that is not promised. With -v, the test prints how many names each package promises.
@@ -69,13 +69,13 @@ func countPromised(names []publicName) (promised, all int) {
 
 // A publicName is a type, function, method, field, constant or variable that go doc shows.
 type publicName struct {
-	id             string // such as "dpr.Engine.Flows"
-	owner          string // the id of the type of a method or field
-	isInDoor       bool
-	isMarked       bool // its comment says that it is not promised
-	isExperimental bool
-	mentions       []string // the ids that its signature names
-	internal       []string // those of them that are in internal packages
+	id              string // such as "dpr.Engine.Flows"
+	owner           string // the id of the type of a method or field
+	isInControlFile bool
+	isMarked        bool // its comment says that it is not promised
+	isExperimental  bool
+	mentions        []string // the ids that its signature names
+	internal        []string // those of them that are in internal packages
 }
 
 const mustHide = " must be hidden: declare it on an unexported type, of which the exported one is an alias"
@@ -91,7 +91,7 @@ func checkPromises(names []publicName) (lines []string) {
 		case isMarked[n.owner]:
 			lines = append(lines, n.id+mustHide)
 		case n.isMarked:
-		case n.isInDoor:
+		case n.isInControlFile:
 			lines = append(lines, n.id+" must say "+notPromised+" in the first sentence of its comment")
 		default:
 			for _, id := range n.mentions {
@@ -107,15 +107,15 @@ func checkPromises(names []publicName) (lines []string) {
 
 // A nameCollector collects the public names of one file.
 type nameCollector struct {
-	pkg      string
-	isDoor   bool
-	internal map[string]bool // the names by which the file knows internal packages
-	names    []publicName
+	pkg           string
+	isControlFile bool
+	internal      map[string]bool // the names by which the file knows internal packages
+	names         []publicName
 }
 
 // publicNames returns the public names that a file declares.
 func publicNames(fileName string, f *ast.File) []publicName {
-	c := nameCollector{pkg: f.Name.Name, isDoor: fileName == "door.go", internal: internalImports(f)}
+	c := nameCollector{pkg: f.Name.Name, isControlFile: fileName == "control.go", internal: internalImports(f)}
 	for _, decl := range f.Decls {
 		switch d := decl.(type) {
 		case *ast.FuncDecl:
@@ -197,7 +197,7 @@ func (c *nameCollector) add(owner string, name *ast.Ident, comment *ast.CommentG
 		return
 	}
 	firstSentence := new(doc.Package).Synopsis(comment.Text())
-	n := publicName{id: c.pkg + "." + name.Name, isInDoor: c.isDoor, isMarked: strings.Contains(firstSentence, notPromised)}
+	n := publicName{id: c.pkg + "." + name.Name, isInControlFile: c.isControlFile, isMarked: strings.Contains(firstSentence, notPromised)}
 	n.isExperimental = saysExperimental(comment)
 	if owner != "" {
 		n.owner = c.pkg + "." + owner
@@ -281,8 +281,8 @@ func Func() x.Result            { return x.Body() }
 func (Struct) Method(x.Param)   {}
 func (hidden) Method(x.Param)   {}
 func private(x.Param)           {}
-func Leak() *Door               { return nil }
-func (Door) Elsewhere()         {}
+func Leak() *Control               { return nil }
+func (Control) Elsewhere()         {}
 
 const (
 	first = x.Base + iota
@@ -291,10 +291,10 @@ const (
 
 var Var = x.Value
 `,
-		"door.go": `package p
+		"control.go": `package p
 
-// A Door (not promised) is for this module.
-type Door struct {
+// A Control (not promised) is for this module.
+type Control struct {
 	// Marked (not promised) says so.
 	Marked int
 	// Silent relies on its type.
@@ -308,7 +308,7 @@ func Late() {}
 
 import "example.com/m/p"
 
-func Leak(p.Door, p.Struct) {}
+func Leak(p.Control, p.Struct) {}
 `,
 	} {
 		f, err := parser.ParseFile(token.NewFileSet(), name, source, parser.ParseComments)
@@ -318,20 +318,20 @@ func Leak(p.Door, p.Struct) {}
 	const mustSay = " must say (not promised) in the first sentence of its comment"
 	require.Equal(t, []string{
 		"p.Alias is promised, but names x.T",
-		"p.Door.Elsewhere" + mustHide,
-		"p.Door.Marked" + mustHide,
-		"p.Door.Silent" + mustHide,
+		"p.Control.Elsewhere" + mustHide,
+		"p.Control.Marked" + mustHide,
+		"p.Control.Silent" + mustHide,
 		"p.Func is promised, but names x.Result",
 		"p.Generic is promised, but names x.Constraint",
 		"p.Interface.M is promised, but names x.Param",
 		"p.Late" + mustSay,
-		"p.Leak is promised, but names p.Door",
+		"p.Leak is promised, but names p.Control",
 		"p.List is promised, but names x.Constraint",
 		"p.Second is promised, but names x.Base",
 		"p.Struct.Embedded is promised, but names x.Embedded",
 		"p.Struct.Method is promised, but names x.Param",
 		"p.Struct.Public is promised, but names y.Field",
 		"p.Var is promised, but names x.Value",
-		"q.Leak is promised, but names p.Door",
+		"q.Leak is promised, but names p.Control",
 	}, checkPromises(names))
 }

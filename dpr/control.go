@@ -7,8 +7,9 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
-// This file is the door through which package node and its datapaths reach the engine. Its names are exported only
-// because Go has no other way to share them. Its types are aliases, so that go doc shows none of their members.
+// This file has the control interface, through which package node and its datapaths reach the engine. Its names are
+// exported for them, and are not promised to other programs. Go has other ways to share them, such as hooks in an
+// internal package, but this one keeps static types. The types are aliases, so that go doc shows none of their members.
 
 // Control (not promised) is for package node and its datapaths.
 type Control = control
@@ -35,6 +36,7 @@ type Offload = offload
 type Steering = steering
 
 // A control has the methods of an engine that only package node and its datapaths need.
+// A part of the node does not take a control, but declares an interface of the methods that it uses.
 // All methods may be called from several goroutines at once.
 type control struct {
 	// Engine is the engine that is controlled.

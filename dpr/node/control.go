@@ -1,6 +1,7 @@
 package node
 
-// This file is a door for this module's own packages.
+// This file has the node's control interface. Its names are exported for this module's own packages,
+// and are not promised to other programs. Go has other ways to share them, but this one keeps static types.
 
 import (
 	"fmt"

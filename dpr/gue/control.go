@@ -7,7 +7,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// Only package node needs the names in this file.
+// This file has the tunnel's control messages. Its names are exported for this module's own packages,
+// and are not promised to other programs. Go has other ways to share them, but this one keeps static types.
 
 // A Control (not promised) is a control message: a short datagram for a peer's router itself.
 type Control = control

@@ -2,7 +2,8 @@ package loadinfo
 
 import "github.com/carom-dpr/carom/internal/load/reports"
 
-// This file has what other packages of this module need of this one.
+// This file has the Table's control interface. Its names are exported for this module's own packages,
+// and are not promised to other programs. Go has other ways to share them, but this one keeps static types.
 
 // Use (not promised) makes the Table show r, the reports of a router that has just started. It copies to r the objects
 // and resources that the program has set, and returns t.
