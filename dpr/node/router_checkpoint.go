@@ -44,7 +44,7 @@ func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpo
 	return saved
 }
 
-// mayLackUDPFlows reports whether this host may serve UDP flows of which a new router learns only by listening. That is
+// mayLackUDPFlows reports whether this host may serve UDP flows of which a new router learns only from their datagrams. That is
 // so at an endpoint that the last router did not have. In user space it is always so, since the kernel keeps only the
 // flows that were answered.
 func (r *router) mayLackUDPFlows(s *setup, last *checkpoint) bool {

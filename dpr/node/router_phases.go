@@ -1,0 +1,136 @@
+package node
+
+import (
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+)
+
+// A phase says what a router must still find out before it balances a service. In each phase but phaseBalancing, the
+// policy places no flow. If several phases apply, the service is in the last one of this list.
+type phase uint8
+
+const (
+	phaseBalancing phase = iota
+	// phaseJoining lasts until a new router has heard its peers.
+	phaseJoining
+	// phaseLearningSessions is for a UDP server that ran before the router had one of its endpoints. The router would take
+	// that server's sessions for new flows. So it redirects nothing, and the sessions that send meanwhile stay here.
+	phaseLearningSessions
+	// phaseLearningNewService is phaseLearningSessions for a service that Reconfigure has added as a whole. A client may
+	// then have sessions at several hosts, so a binding that a peer has just made must not move the session at this one.
+	phaseLearningNewService
+)
+
+func (p phase) isLearning() bool { return p >= phaseLearningSessions }
+
+// A learning is the phase into which Reconfigure has put a UDP service.
+type learning struct {
+	phase phase
+	until time.Time
+}
+
+// startLearning starts a learning phase for each UDP service that is about to get new endpoints. The caller holds mu.
+func (r *router) startLearning(old, next *setup) {
+	now := time.Now()
+	maps.DeleteFunc(r.learning, func(_ string, l learning) bool { return !now.Before(l.until) })
+	for _, s := range next.Services {
+		if s.Proto != dpr.UDP || len(s.endpointsNotIn(old.endpoints())) == 0 {
+			continue
+		}
+		started := learning{phase: phaseLearningNewService, until: now.Add(choice.SessionLearningTime)}
+		if slices.ContainsFunc(old.Services, func(o Service) bool { return o.Name == s.Name }) {
+			started.phase = phaseLearningSessions
+		}
+		r.learning[s.Name] = started
+	}
+	if len(r.learning) > 0 {
+		r.updatePickers(now) // A service that only gets another port has a picker already.
+	}
+}
+
+// phaseOf returns the phase of a service. The caller holds mu.
+func (r *router) phaseOf(s *Service, isJoining bool, now time.Time) phase {
+	added := r.learning[s.Name]
+	wasJustAdded := now.Before(added.until)
+	lacksEarlierRouter := isJoining && len(s.endpointsNotIn(r.inheritedEndpoints)) > 0
+	switch {
+	case wasJustAdded && r.mayHaveSessions(s):
+		return added.phase
+	case lacksEarlierRouter && r.mayHaveSessions(s):
+		return phaseLearningSessions
+	case isJoining:
+		return phaseJoining
+	}
+	return phaseBalancing
+}
+
+// mayHaveSessions reports whether a service's server may be running. One that is down has no sessions.
+func (r *router) mayHaveSessions(s *Service) bool {
+	health := r.monitor.Health(s.Name)
+	return health.Healthy || health.Unchecked
+}
+
+// A situation has the facts about a service and its router from which the router's own constraints follow.
+type situation struct {
+	phase phase
+	// isStarting says that new flows still wait for this router, which has just restarted.
+	isStarting bool
+	// isBehind says that the router cannot keep up with its packets.
+	isBehind bool
+	// noRedirects says that the host redirects nothing for any service, as when it is about to be removed.
+	noRedirects bool
+	isDryRun    bool
+	// kernelDoesHarm says that new flows must not simply go to this host's server, as they do without a router.
+	// A drain causes that, and so does persistence.
+	kernelDoesHarm bool
+	// isLocalExcluded says that this host must serve no new flow.
+	isLocalExcluded bool
+}
+
+// A conduct says how the router treats the new flows of a service.
+type conduct struct {
+	// needsRouter says that the kernel must not serve them without the router, not even in an overload.
+	needsRouter bool
+	// failsOpen says that the kernel serves them for now, since the router is behind.
+	failsOpen bool
+	// mustStay says that the policy may not place them on a peer.
+	mustStay bool
+	// noTrials, ignoresBindings and learnsSessions are the constraints of those names.
+	noTrials, ignoresBindings, learnsSessions bool
+	// judgesShares says that the router knows enough to tell whether a host has its share of the flows.
+	judgesShares bool
+}
+
+// conduct derives the router's conduct from its situation.
+func (s situation) conduct() conduct {
+	isBalancing := s.phase == phaseBalancing
+	kernelDoesHarm := s.kernelDoesHarm
+	if s.isDryRun { // It redirects nothing in any case.
+		kernelDoesHarm = s.isLocalExcluded
+	}
+	needsRouter := kernelDoesHarm || s.isStarting
+	failsOpen := s.isBehind && !needsRouter
+	return conduct{
+		needsRouter:     needsRouter,
+		failsOpen:       failsOpen,
+		mustStay:        !isBalancing || s.noRedirects,
+		noTrials:        !isBalancing || s.isDryRun || failsOpen,
+		ignoresBindings: s.phase == phaseLearningNewService || s.isDryRun || s.noRedirects,
+		learnsSessions:  s.phase.isLearning(),
+		judgesShares:    isBalancing && !s.isStarting,
+	}
+}
+
+// constrain writes the conduct into the engine's constraints.
+func (c conduct) constrain(constraints *choice.Constraints) {
+	constraints.Behind = c.failsOpen
+	constraints.NoTrials = c.noTrials
+	constraints.IgnoresBindings = c.ignoresBindings && constraints.BindingTime() > 0
+	if c.learnsSessions {
+		constraints.LearnsSessionsUntil = choice.NextSnapshot
+	}
+}
