@@ -312,9 +312,9 @@ var fragmentCaptures = map[string][]captureRun{
 			name:         "replies are for the service, and too long for the tunnel",
 			onlyIncoming: true,
 			service:      captureService(dpr.UDP, 51851, "2001:db8::1"),
-			verdicts:     "ppphprhh",
+			verdicts:     "ppphpfff", // The uplink fragments the tunnel's packets.
 			deferred:     "p",
-			states:       states{flowstate.UDPNew: 1}, out: 1, open: 1,
+			states:       states{flowstate.UDPNew: 1, flowstate.Fragment: 1}, out: 1, open: 1,
 		},
 	},
 }

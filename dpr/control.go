@@ -190,6 +190,12 @@ type offload interface {
 	Find(f *FlowRecord) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
+	// TrackRequest and TrackReply record a datagram of a UDP flow that the engine has forwarded in the Offload's place.
+	TrackRequest(flow FlowKey)
+	TrackReply(flow FlowKey)
+	// SetReplyMode records whether an entry host wants all replies back through the tunnel. The Offload learns that from
+	// the packets that it unwraps, but the engine unwraps the long ones.
+	SetReplyMode(entryHost PeerID, byTunnel bool)
 	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose
 	// handshake is not complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
 	// If this host has begun the flow, and an incoming datagram would now be an answer, it sets State to UDPOutgoing.

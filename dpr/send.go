@@ -84,6 +84,15 @@ func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 			p.Mode = Relayed
 		}
 		s.fragmentToFit(p, mtu)
+		s.trackOffloadedRequest(j.hdr)
+	}
+}
+
+// trackOffloadedRequest tells an Offload of a datagram that passes it by. The Offload may have counted a long one already.
+// That does no harm, since the count only tells sessions from lookups, which are short.
+func (s sender) trackOffloadedRequest(h *header.Packet) {
+	if offload := s.engine.cfg.Offload; offload != nil && h.Proto == header.ProtoUDP && h.FragOffset == 0 {
+		offload.TrackRequest(FlowKey{Client: h.Source(), Frontend: h.Destination()})
 	}
 }
 

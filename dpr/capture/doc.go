@@ -23,8 +23,10 @@
 // of the overload's end.
 //
 // A flow that begins without the engine stays here, even if the server fails. Only its fragmented datagrams reach the engine.
+// If one of these comes while the overload lasts, the engine takes it for a new flow, and may redirect it.
 // The rules remember about a million UDP sessions of each IP version, and as many flows that have not had three datagrams
-// in quick succession. During a stall or an overload, this host's own server may get the datagrams of further flows.
+// in quick succession. They do so for the default UDP timeouts, whatever those of the engine are.
+// During a stall or an overload, this host's own server may get the datagrams of further flows.
 //
 // Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
 package capture

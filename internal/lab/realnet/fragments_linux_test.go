@@ -49,8 +49,8 @@ func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	return newUDPWorld(t, v6, antiSpoofing, func(b *host) { b.echoUDP(t) })
 }
 
-// newUDPWorld is newEchoWorld with a function that starts b's echo server.
-func newUDPWorld(t *testing.T, v6, antiSpoofing bool, serve func(b *host)) *world {
+// startUDPWorld is newUDPWorld before any client has sent a datagram.
+func startUDPWorld(t *testing.T, v6, antiSpoofing bool, serve func(b *host)) *world {
 	t.Helper()
 	w := newWorld(t, v6, "a", "b")
 	if antiSpoofing {
@@ -68,6 +68,13 @@ func newUDPWorld(t *testing.T, v6, antiSpoofing bool, serve func(b *host)) *worl
 	}
 	w.await(t)
 	w.hosts["a"].awaitMode(t, "b", modeByAntiSpoofing[antiSpoofing])
+	return w
+}
+
+// newUDPWorld is newEchoWorld with a function that starts b's echo server.
+func newUDPWorld(t *testing.T, v6, antiSpoofing bool, serve func(b *host)) *world {
+	t.Helper()
+	w := startUDPWorld(t, v6, antiSpoofing, serve)
 	// Once b has replied, a is known to redirect to it. A reply is the request reversed. A host
 	// without a server refuses.
 	eventually(t, "b replies", func() bool {
@@ -178,6 +185,23 @@ func TestLongDatagrams(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The serving host learns from a long datagram, too, that replies must return through the tunnel.
+func TestTheFirstDatagramIsLong(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel()
+		w := startUDPWorld(t, v6, true, func(b *host) { b.replyFromDestination(t, echoPort, reversed) })
+		request := make([]byte, longestDatagram(v6))
+		eventually(t, "b replies", func() bool {
+			c := w.dialEcho(t)
+			_, _ = c.Write(request) // A host without a server refuses until it redirects.
+			require.NoError(t, c.SetDeadline(time.Now().Add(limit/60)))
+			n, err := c.Read(make([]byte, dpr.MaxPacket))
+			return err == nil && n == len(request)
+		})
+	})
 }
 
 // A server that sends a batch of long datagrams (GSO) reaches its client through the entry host.
