@@ -108,11 +108,17 @@ func (r *router) leaveCluster(ctx context.Context) {
 	// A peer may have failed to reset its clients. So this host forgets its peers, and makes each of these clients send
 	// a packet. That packet is no longer forwarded, and this host replies to it with a reset.
 	r.locked(r.forgetPeers)
-	r.flows.SolicitOnce(context.WithoutCancel(ctx), servedByPeers)
+	soliciting, stopSoliciting := context.WithTimeout(context.WithoutCancel(ctx), maxLastSolicitation)
+	defer stopSoliciting()
+	r.flows.SolicitOnce(soliciting, servedByPeers)
 	if len(servedByPeers) > 0 {
 		time.Sleep(resetTime)
 	}
 }
+
+// maxLastSolicitation limits the paced pass over the clients that a peer may have failed to reset, for which the next
+// router waits. It reaches about 50,000 of them. The others learn of the end when they send.
+const maxLastSolicitation = 2 * time.Second
 
 // forgetPeers takes all peers from the engine and the datapath, and tells the datapath that no router will adopt its
 // flows. The caller holds mu.

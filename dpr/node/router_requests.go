@@ -68,10 +68,12 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 		e.FreeAddrs, e.OK = r.standby.ProbeAddrs(ctx, r.view.Load().own, *host)
 	case cluster.Sync:
 		var response syncResponse
-		e.OK, e.IsPortOpen = r.whilePortIsOpen(ctx, host, func(ctx context.Context) (ok bool) {
-			response, ok = r.syncWith(ctx, host, request.Addrs, held)
-			return ok
+		err := r.whilePortIsOpen(ctx, host, func(ctx context.Context) (err error) {
+			response, err = r.syncWith(ctx, host, request.Addrs, held)
+			return err
 		})
+		e.OK = err == nil
+		e.IsSlow = errors.Is(err, rpc.ErrUnderWay)
 		e.Records = response.Records
 		e.Hears = response.Hears
 	case cluster.QueryFlows:
@@ -90,38 +92,28 @@ const portCheckDelay = cluster.SyncPatience / 4
 
 // whilePortIsOpen makes a call, which may take long if the peer has many flows. But a firewall or a broken network must not
 // keep it for all that time. So it is cancelled after cluster.SyncPatience unless the peer accepts a new connection.
-// If the call fails, isPortOpen tells the two causes apart.
-func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call func(context.Context) bool) (ok, isPortOpen bool) {
+func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	failed := make(chan struct{})
 	var checking panics.Group
+	defer checking.Wait()
+	defer cancel()
 	checking.Go(ctx, func() {
-		select {
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, portCheckDelay) {
 			return
-		case <-failed:
-		case <-time.After(portCheckDelay):
 		}
 		pinging, endPing := context.WithTimeout(ctx, cluster.SyncPatience-portCheckDelay+r.travelTime(host.ID))
 		defer endPing()
-		responded, refused := r.channel.Ping(pinging, host.Node)
-		isPortOpen = responded && !refused
-		if !isPortOpen {
+		if responded, refused := r.channel.Ping(pinging, host.Node); !responded || refused {
 			cancel()
 		}
 	})
-	if ok = call(ctx); ok {
-		cancel()
-	} else {
-		close(failed)
-	}
-	checking.Wait()
-	return ok, isPortOpen
+	return call(ctx)
 }
 
+var errPeerChanged = errors.New("the engine has lost the peer during the sync")
+
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
+func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, err error) {
 	out := r.view.Load().cluster
 	request := syncRequest{Frontends: frontends, Held: held, Records: out.SyncRecords(time.Now())}
 	for i := range out.Peers {
@@ -129,17 +121,21 @@ func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends [
 			request.Unannounced = append(request.Unannounced, owner.ID)
 		}
 	}
-	if r.channel.Call(ctx, targetOf(host), pathSync, request, &response) != nil {
-		return syncResponse{}, false
+	if err := r.channel.Call(ctx, targetOf(host), pathSync, request, &response); err != nil {
+		return syncResponse{}, err
 	}
 	if len(frontends) == 0 {
-		return response, true
+		return response, nil
 	}
 	// Between rounds, the kernel knows each peer that the engine knows. Install takes too long to hold up the rounds.
 	var peer dpr.PeerID
 	r.locked(func() { peer = r.engine.Control().PeerID(host.ID) })
 	isInstalled := r.flows.Install(host.ID, response.Flows, frontends)
-	return response, isInstalled && peer == r.engine.Control().PeerID(host.ID)
+	if !isInstalled || peer != r.engine.Control().PeerID(host.ID) {
+		return response, errPeerChanged
+	}
+	r.dropGivenBack(frontends) // A takeover may have ended during the sync.
+	return response, nil
 }
 
 // An inbox queues the input of the loop. Several goroutines may call its methods at once.

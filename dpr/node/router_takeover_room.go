@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
@@ -15,15 +16,32 @@ import (
 // A standby needs room for a dead host's redirected flows beside its own. Only the owner knows how many it has, and only
 // the standby knows its room. So the owner reports the number, and the standby warns as it does of any table that fills.
 
-// countLasting returns how many of the flows that this host has redirected to a peer would not give way. The table also has
-// finished lookups and forged flows. The peer does not report those as connections, so its numbers are an upper bound.
-func (r *router) countLasting(peer *reports.Member) (n int) {
+// A lastingCount adds up flows that would not give way to others.
+type lastingCount struct{ tcp, udp int }
+
+func (c *lastingCount) add(proto dpr.Proto, flows int) {
+	if proto == dpr.UDP {
+		c.udp += flows
+	} else {
+		c.tcp += flows
+	}
+}
+
+// total returns the sum. The UDP flows that were added include a name server's latest lookups. So they count only as far
+// as this host has lasting UDP flows at all.
+func (c *lastingCount) total(usage map[flowcount.Table]flowcount.Usage) int {
+	return c.tcp + min(c.udp, usage[flowcount.UDPFlows].Used)
+}
+
+// countRedirected adds the flows that this host has redirected to a peer. The table also has forged flows, and those that
+// have ended. The peer does not report those as connections, so its numbers are an upper bound.
+func (r *router) countRedirected(count *lastingCount, peer *reports.Member) {
 	for _, s := range r.current.Load().Services {
 		if reported := frontends.FindService(peer, s.Name); reported != nil && reported.Conns > 0 {
-			n += min(max(r.engine.Control().OpenFlows(peer.ID, s.Name), 0), int(reported.Conns))
+			open := max(r.engine.Control().OpenFlows(peer.ID, s.Name), 0)
+			count.add(s.Proto, min(open, int(reported.Conns)))
 		}
 	}
-	return n
 }
 
 // findTakeoverFlows counts the flows that this host's standby would have to add to its table.
@@ -36,13 +54,14 @@ func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	if standby == nil {
 		return reports.TakeoverFlows{}
 	}
-	flows := 0
+	var count lastingCount
 	for i := range members {
 		// The standby has entries for the flows that it serves already.
 		if peer := &members[i]; !peer.Local && peer.ID != standby.ID {
-			flows += r.countLasting(peer)
+			r.countRedirected(&count, peer)
 		}
 	}
+	flows := count.total(r.engine.Control().Usage())
 	if flows == 0 {
 		return reports.TakeoverFlows{}
 	}
@@ -64,25 +83,33 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 		return
 	}
 
-	own := 0
+	var own lastingCount
 	for i := range peers {
-		own += r.countLasting(peers[i].Member)
+		r.countRedirected(&own, peers[i].Member)
 	}
 	table, isOffloaded := usage[flowcount.Offloaded]
 	if !isOffloaded { // In user space, the flows that this host serves are in the same table.
 		table = usage[flowcount.Flows]
 		for _, s := range r.current.Load().Services {
-			own += int(r.engine.Control().ServingGauge(s.Name).Load())
+			own.add(s.Proto, int(r.engine.Control().ServingGauge(s.Name).Load()))
 		}
 	}
-	usage[flowcount.AfterTakeover] = flowcount.Usage{Used: own + inherited, Limit: table.Limit}
+	usage[flowcount.AfterTakeover] = flowcount.Usage{Used: own.total(usage) + inherited, Limit: table.Limit}
 }
 
-// dropGivenBack frees the room of the flows at the addresses that this host had taken over, and no longer forwards.
-func (l *loop) dropGivenBack(was, p *cluster.Peer) {
-	captured := p.CapturedAddrs()
-	givenBack := slices.DeleteFunc(was.CapturedAddrs(), func(a netip.Addr) bool { return slices.Contains(captured, a) })
+// dropGivenBack frees the room of the flows at those addresses that this host had taken over, and no longer forwards. It
+// walks all flows if there is such an address.
+func (r *router) dropGivenBack(addrs []netip.Addr) {
+	var forwarded []netip.Addr
+	r.locked(func() { // Between rounds, the view agrees with the engine.
+		v := r.view.Load()
+		forwarded = v.own.Addrs()
+		for i := range v.cluster.Peers {
+			forwarded = slices.Concat(forwarded, v.cluster.Peers[i].CapturedAddrs())
+		}
+	})
+	givenBack := slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return slices.Contains(forwarded, a) })
 	if len(givenBack) > 0 {
-		l.calls.Go(l.ctx, func() { l.engine.Control().DropRedirected(givenBack) })
+		r.engine.Control().DropRedirected(givenBack)
 	}
 }

@@ -277,7 +277,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 		LastReport: p.lastReport,
 		HasStandby: hasStandby,
 		SyncFailed: p.sync.failed,
-		SyncSlow:   p.sync.failed && p.sync.isPortOpen,
+		SyncSlow:   p.sync.failed && p.sync.isSlow,
 		Takeover:   p.takeover.Takeover,
 		HandedBack: m.listHandedBack(p),
 		Far:        p.far,

@@ -63,8 +63,8 @@ type Event struct {
 	OK bool
 	// Refused says for Ping that no router runs there, and for Verify that another one does.
 	Refused bool
-	// IsPortOpen says for a Sync without a response that the peer accepts connections.
-	IsPortOpen bool
+	// IsSlow says for a Sync that it has reached the peer, which has not responded in time.
+	IsSlow bool
 	// Pinned says for Verify that the flows that the host serves for others outlive its router.
 	Pinned bool
 	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
@@ -79,14 +79,18 @@ type Event struct {
 
 // A call is the state of the requests of one kind to one host.
 type call struct {
-	sent      time.Time // when the request in flight was sent; zero if there is none
-	notBefore time.Time // the earliest time for the next request
-	failures  int       // how many requests have failed in a row
+	sent      time.Time     // when the request in flight was sent; zero if there is none
+	notBefore time.Time     // the earliest time for the next request
+	timeout   time.Duration // after which its event counts as lost
+	failures  int           // how many requests have failed in a row
 }
 
 const (
 	// callTimeout is how long a request may be in flight before its event counts as lost.
 	callTimeout = 15 * time.Second
+	// flowSyncTimeout takes its place for a sync of flows. The driver may need 10 s to fetch a million, and then installs
+	// them after those of other peers. If that result were discarded, the next sync would take even longer.
+	flowSyncTimeout = 3 * callTimeout
 	// maxBackoff is the longest pause after a failed request, in periods.
 	maxBackoff = 4
 	// maxCalls is how many requests of one kind may be in flight. A sync with all peers of a large cluster thus goes at the
@@ -101,6 +105,9 @@ func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) bool {
 	}
 	if !m.startCall(&p.calls[kind]) {
 		return false
+	}
+	if kind == Sync && len(addrs) > 0 {
+		p.calls[kind].timeout = flowSyncTimeout
 	}
 	m.underWay[kind]++
 	m.out.Requests = append(m.out.Requests, Request{Kind: kind, Peer: p.ID, Node: p.Node, Addrs: addrs, Sent: m.now})
@@ -119,7 +126,7 @@ func (m *Machine) countCalls() {
 	}
 }
 
-func (m *Machine) isInFlight(c *call) bool { return !c.sent.IsZero() && m.since(c.sent) < callTimeout }
+func (m *Machine) isInFlight(c *call) bool { return !c.sent.IsZero() && m.since(c.sent) < c.timeout }
 
 // startCall reports whether a request may be sent now, and notes it if so.
 func (m *Machine) startCall(c *call) bool {
@@ -131,6 +138,7 @@ func (m *Machine) startCall(c *call) bool {
 		return false
 	}
 	c.sent = m.now
+	c.timeout = callTimeout
 	return true
 }
 

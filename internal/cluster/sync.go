@@ -42,7 +42,7 @@ type peerSync struct {
 	lastRecords  time.Time // when the last successful sync of any kind was sent; each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
 	failed       bool      // requests have failed for so long that no packets wait for them
-	isPortOpen   bool      // the peer accepted connections when the last sync failed
+	isSlow       bool      // the last sync reached the peer, which did not respond in time
 }
 
 // stepSync requests the syncs that are due, and decides at which addresses packets are held.
@@ -201,7 +201,7 @@ func (m *Machine) reclaimAddrs(sent time.Time) {
 func (m *Machine) handleSync(p *peer, e *Event) {
 	s := &p.sync
 	m.backOff(&p.calls[Sync], e.OK)
-	s.isPortOpen = e.IsPortOpen
+	s.isSlow = e.IsSlow
 	switch {
 	case e.OK:
 		if len(e.Addrs) > 0 {

@@ -52,7 +52,8 @@ type Config struct {
 	Known func(netip.Addr) bool
 	// Handler handles calls. After 10 seconds their context is done. [CallerID] returns who calls. Requests have at
 	// most 8 MiB. The same call may come twice. If a caller's ClientLane or ProgramLane keeps this host busy for more than
-	// a tenth of the time, the next calls in that lane are delayed, but no others.
+	// a tenth of the time, the next calls in that lane are delayed, but no others. A call counts for at most half a second, so
+	// that the next one can still finish. Slower calls therefore get more than a tenth.
 	Handler http.Handler
 	// Log gets messages about handlers that panic and, at debug level, about failed
 	// connections. Default slog.Default().

@@ -59,6 +59,7 @@ func largeReport() Report {
 		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
 		Cluster: math.MaxUint64, State: Draining, Final: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
+	r.TakeoverFlows = TakeoverFlows{Standby: math.MaxUint32, Count: math.MaxUint32}
 	for i := range MaxFrontends / 2 { // no more fit beside so many services
 		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
 	}
