@@ -102,8 +102,8 @@ func (as *assigner) superviseLocalFlow(j *job) {
 		return
 	}
 
-	// A Steering shows the engine both directions only of translated flows. So the flow is translated to the tuple that
-	// it has.
+	// A Steering shows the engine both directions of a flow only if the flow is translated. So this flow is marked as
+	// translated, although its tuple stays the same.
 	as.engine.setTwinFlag(entry, flagTranslated, true)
 	if isClaimed := as.engine.claim(j.shard, j.key, as.engine.claimOf(entry)); !isClaimed {
 		as.engine.setTwinFlag(entry, flagTranslated, false)

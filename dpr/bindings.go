@@ -20,7 +20,8 @@ import (
 // The key of a binding has only a client and a service.
 type bindingTable struct {
 	table atomic.Pointer[flowtable.Table] // nil until a service binds clients
-	// round is the table's clock. It advances when the updates are read, so an entry's time says who has yet to hear of it.
+	// round is the table's clock. It advances each time that the updates are read for replication. So an entry's time is
+	// the round of its last change, and tells which peers have yet to get that change.
 	round atomic.Uint32
 }
 
@@ -29,7 +30,7 @@ const (
 	// classUnproven has the bindings that only a SYN has made, which may be forged. They keep a new client's connections
 	// together until its host has seen a handshake. No peer hears of them, and they give way when the table is full.
 	classUnproven flowtable.Class = iota
-	// classHeard has the bindings that this host has only been told of.
+	// classHeard has the bindings that this host has received from elsewhere, and has not changed itself.
 	classHeard
 	// classChanged has the bindings that this host has made, moved or renewed, in that order.
 	classChanged
@@ -73,7 +74,7 @@ func (t *bindingTable) all() iter.Seq[flowtable.Entry] {
 // forged.
 const maxNewUDPClients = 1000
 
-// An admission is what a service remembers of the clients that it could not bind.
+// An admission is a service's state for admission control: what it remembers of the clients that it could not bind.
 type admission struct {
 	udpClients limiter
 	fullAt     atomic.Int64 // when a client last got no binding, since the engine's epoch; 0 for never
@@ -81,7 +82,8 @@ type admission struct {
 
 func (s *serviceState) markFull(now time.Duration) { s.admission.fullAt.Store(max(int64(now), 1)) }
 
-// wasFull reports whether a client that got no binding may still count on persistence.
+// wasFull reports whether the service has lately had no room for a client's binding. Such a client may still have a
+// session, and expects to stay on its host.
 func (s *serviceState) wasFull(persistence, now time.Duration) bool {
 	at := time.Duration(s.admission.fullAt.Load())
 	return at != 0 && now-at < 2*persistence // its connections may have lasted a while
@@ -159,8 +161,9 @@ func (t binding) isOver(b *balancer, now time.Duration) bool {
 	return t.idleTime(now) >= lifetime
 }
 
-// isTooFarAhead reports whether a binding was renewed under a longer persistence than its service has now. No further
-// renewal would be due before the copies of a new router expire.
+// isTooFarAhead reports whether a binding's time of last use lies further in the future than its service's persistence
+// allows. That happens if the persistence was shortened after a renewal. The copies that a new router has fetched would
+// then expire before the next renewal is due.
 func (t binding) isTooFarAhead(b *balancer, now time.Duration) bool {
 	return -t.idleTime(now) > choice.RenewalLead(b.BindingTime())
 }
@@ -259,7 +262,8 @@ func (s *bindingSlot) merge(other *choice.Binding) (hasRoom bool) {
 		s.setClass(classChanged)
 	case order > 0:
 		s.setHost(other.Host, other.Version)
-		// A sender may die when it has told only some peers. So the client's own host tells all of them again.
+		// The sender may die after it has replicated the binding to only some peers. So the host to which the client is
+		// bound sends the binding to all peers again.
 		if self := s.balancer.findID(""); self != nil && self.Hash == other.Host {
 			s.setClass(classChanged)
 		}
@@ -267,8 +271,8 @@ func (s *bindingSlot) merge(other *choice.Binding) (hasRoom bool) {
 	return true
 }
 
-// rank decides between two hosts that have got a client at the same time. It differs for each client, so that no host
-// wins them all.
+// rank is the tie-breaker between two hosts that have bound a client at the same time. It differs for each client, so that
+// no host wins all ties.
 func (s *bindingSlot) rank(host uint32) uint64 {
 	return rendezvous.Score(rendezvous.Score(s.key.Client[0], s.key.Client[1]), uint64(host))
 }

@@ -27,9 +27,9 @@ func hostOf(e *flowtable.Entry) PeerID { return PeerID(e.Peer()) }
 const (
 	// flagCounted marks a flow that has not ended and is included in its peer's counts.
 	flagCounted = 1 << iota
-	// flagLatePacket marks a closed flow that has had one more packet since, which the RST may merely have overtaken.
-	// An open flow has it beside flagSeqJumped if its expected sequence number is that after a FIN, which counts once
-	// the server acknowledges it.
+	// flagLatePacket marks a closed flow that has had one packet after its RST, which may be due to reordering. On an open
+	// flow it is set together with flagSeqJumped, and says that the client has sent a FIN that could not be validated. The
+	// expected sequence number is then the one after that FIN, which takes effect once the server acknowledges it.
 	flagLatePacket
 	// flagSocketGone marks a flow that is closed because its serving host said that there is no
 	// such connection, not because the client ended it.
@@ -52,8 +52,9 @@ const (
 	// flagResetEarlier marks a flow to a peer whose client has reset an earlier connection on the same ports since its
 	// last SYN, or is about to.
 	flagResetEarlier
-	// flagAwaitsData marks the NAT entry of a persistent service's connection from its SYN-ACK to its server's first data.
-	// No reply is predicted meanwhile, since that data proves the client.
+	// flagAwaitsData marks the NAT entry of a persistent service's connection, from its SYN-ACK to its server's first
+	// data. Meanwhile the replies skip header prediction, since the full path must see that data to bind the client
+	// (proveClient).
 	flagAwaitsData
 	// flagSentTwice marks a UDP flow whose client has sent a second datagram.
 	flagSentTwice
@@ -92,7 +93,7 @@ const (
 // every SYN counts as a new one.
 func (f tcpFlow) clientISN() uint32 { return f.Word }
 
-// isRetransmission reports whether a SYN with this number goes on with the attempt that the last SYN has begun.
+// isRetransmission reports whether a SYN with this sequence number belongs to the same connection attempt as the last SYN.
 func (f tcpFlow) isRetransmission(seq uint32) bool {
 	return seq == f.clientISN() && !hasFlags(f.Entry, flagResetEarlier)
 }
@@ -181,7 +182,7 @@ func (f udpFlow) clientIdle(now uint32) time.Duration {
 	return time.Duration(max(int(units)-ahead, 0)) * lastSentUnit * time.Millisecond
 }
 
-// A UDP flow has no late packets, so that flag's bit says whether the server has replied.
+// hasReply reports whether the server has replied. It uses the bit of flagLatePacket, which a UDP flow does not need.
 func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }
 func (f udpFlow) recordReply()   { f.SetFlags(flagLatePacket) }
 
@@ -208,7 +209,8 @@ func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 	return true
 }
 
-// A UDP flow has no sequence numbers, so this bit says that it was answered before it was added to this engine.
+// flagAnsweredEarlier marks a UDP flow whose server had replied before the flow was added to this engine. It uses the bit
+// of flagSeqJumped, since UDP has no sequence numbers.
 const flagAnsweredEarlier = flagSeqJumped
 
 // isUnreplied reports whether the server has never replied.
@@ -260,7 +262,7 @@ func (t binding) setIDLen(n uint8) {
 
 func (t binding) setLastUse(at time.Duration) { t.entry.SetSeq(uint32(at.Milliseconds())) }
 
-// idleTime is negative while the binding is dated ahead.
+// idleTime returns the time since the binding's last use. It is negative if a renewal has set that time in the future.
 func (t binding) idleTime(now time.Duration) time.Duration {
 	return time.Duration(int32(uint32(now.Milliseconds())-t.entry.Seq())) * time.Millisecond
 }

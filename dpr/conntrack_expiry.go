@@ -30,8 +30,8 @@ const (
 	// A peer that owes a response is queried again after half of its silence, within these limits.
 	shortestRetry = unresponsiveAfter / 2
 	longestRetry  = 30 * time.Second
-	// retriesPerTimeout is how often at least that happens before a flow times out. Otherwise a peer that has
-	// recovered could lose new flows before it is noticed.
+	// retriesPerTimeout is the least number of times that an unresponsive peer is queried within a flow's timeout.
+	// Otherwise a peer that has recovered could lose new flows before its recovery is noticed.
 	retriesPerTimeout = 4
 
 	forever = time.Duration(math.MaxInt64)
@@ -44,7 +44,7 @@ const (
 	keepFlow flowAction = iota
 	queryFlow
 	expireFlow
-	// establishFlow takes an Unconfirmed flow for open, since its serving host does not respond.
+	// establishFlow treats an Unconfirmed flow as established, since its serving host does not respond to queries.
 	establishFlow
 )
 
@@ -85,9 +85,9 @@ func (f *flowFacts) nextAction() flowAction {
 		timedOut        = f.idle >= f.timeout
 		busy            = f.idle == 0
 		peerWouldReport = f.presumedOpen && s.canQuery && s.silence < max(f.timeout, unresponsiveAfter)
-		// The peer has not had the whole time to confirm the flow.
+		// The peer was unresponsive for a part of the flow's timeout, so it may have had no chance to confirm the flow.
 		wasUnresponsive = s.isUnresponsive() || s.sinceRecovery < f.timeout
-		// A client that sends counts as a confirmation if the peer gives none.
+		// While the peer is unresponsive, a client that keeps sending is taken as proof that the connection exists.
 		isVouchedFor = busy && s.isUnresponsive()
 		hadNoChance  = timedOut && wasUnresponsive
 		needsNoProof = isVouchedFor || hadNoChance
@@ -101,7 +101,8 @@ func (f *flowFacts) nextAction() flowAction {
 		return expireFlow
 	case !s.canQuery:
 		return keepFlow
-	case s.silence > 0 && s.sinceQuery >= f.retryPause(): // only a response ends the silence, and any flow will do
+	case s.silence > 0 && s.sinceQuery >= f.retryPause():
+		// The peer owes a response, so the query is retried. A response about any flow shows that it is back.
 		return queryFlow
 	case s.isUnresponsive():
 		return keepFlow

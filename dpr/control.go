@@ -133,18 +133,18 @@ type flowRecord struct {
 	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
 	// UDP flow.
 	SeenReply bool
-	// Unreplied is that of FlowInfo, on the serving host.
+	// Unreplied says that no router on the serving host has seen a reply to the UDP flow.
 	Unreplied bool
-	// ClientIdle is that of FlowInfo.
+	// ClientIdle is the time since the client's last datagram reached the host that serves the UDP flow.
 	ClientIdle time.Duration
 	// IsSession says that the client of a UDP flow has sent more datagrams than a lookup takes.
 	IsSession bool
 	// IsInherited says that the record is from an earlier router of this host, and not from a peer.
 	IsInherited bool
-	// IsFirstSync says that a peer lists the flow in its first sync with a router that has inherited no
-	// flows.
+	// IsFirstSync says that the record comes from a peer's first sync with this router, and that this router has inherited
+	// no flows from an earlier one.
 	IsFirstSync bool
-	// Former is the record, as Find has filled it in, whose place the flow takes. It is nil for a new flow.
+	// Former is the record that this flow replaces, as Find has filled it in. It is nil for a new flow.
 	Former *FlowRecord
 	// QUIC says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool

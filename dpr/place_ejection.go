@@ -67,7 +67,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 	}
 
 	if n := j.service.sampling.untried[flowcount.PathIndex(j.key.Addr)].Add(1); n%trialShare == 0 {
-		// This trial takes the usual way, since the relay may work where that does not.
+		// This trial is not supervised, since relayed replies may get through although the peer's direct replies do not.
 		canTry := func(ejection *choice.Ejection, peer PeerID) bool {
 			if ejection.Kind == choice.NoCompletion {
 				return !pl.mayBeBridgedClient(j, peer) // a guest's handshake would be relayed

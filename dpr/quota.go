@@ -25,7 +25,7 @@ func (s *serviceState) grantLocalQuota() {
 	}
 }
 
-// needsAllSYNs reports whether more than the policy decides about new connections.
+// needsAllSYNs reports whether the engine must see each SYN, because the constraints may overrule the policy's choice.
 func needsAllSYNs(v *choice.Constraints) bool {
 	hasDirectClients := v.PeersAreDirect || len(v.Direct) > 0
 	refusesDirectClients := hasDirectClients && len(v.TakenOver) > 0

@@ -119,7 +119,8 @@ type routerDevices struct {
 	out outputs
 }
 
-// pathTo returns a path in the engine's fixed mode or else in the best one, if the devices can send in that mode.
+// pathTo returns how the Router's devices reach a peer. If Config.Mode is set, that mode is used. Otherwise a peer on
+// this host's link gets L2, and any other the tunnel. The mode is NoPath if no device can reach the peer in that way.
 func (r routerDevices) pathTo(peer PeerID) path {
 	fixed := r.Engine.cfg.Mode
 	_, sendsToPeers := r.Network.(PeerSetter)

@@ -52,7 +52,7 @@ func (c *callState) countSupervised(j *job, s *handshake) {
 		c.countHelped(j, s.currentTry(), &path.relayedAtOnce)
 	}
 
-	// A host whose reply was lost has done its part, so only its path is in doubt.
+	// A host whose reply was lost has answered the SYN, so it is not counted as silent. Only its path is in doubt.
 	if abandoned := s.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !s.hasSecondSYN {
 		c.countHelped(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
 	}
@@ -61,8 +61,8 @@ func (c *callState) countSupervised(j *job, s *handshake) {
 	}
 }
 
-// countHelped settles a try that its host has not served without help. If other handshakes were completed on the path
-// since the try began, the path works, and the help is not held against it.
+// countHelped counts a try whose handshake was completed only with help, which is a redispatch or relayed replies. The
+// help is held against the path only if no other handshake was completed on that path since the try began.
 func (c *callState) countHelped(j *job, t *try, helped *atomic.Uint32) {
 	c.tallyOf(j, t.host).settled.Add(1)
 	if t.completed == c.view.completedHandshakes(j.key, t.host) {

@@ -1,6 +1,6 @@
-// Package capture makes Linux steer the packets of services, and their servers' replies, into any TUN. The result is
-// the Stack of a [dpr.Router]; examples/router shows a whole program. It needs Linux 5.10, CAP_NET_ADMIN and
-// CAP_NET_RAW. It changes no sysctl, routing rule or firewall.
+// Package capture does packet steering: it makes Linux steer the packets of services, and their servers' replies, into any
+// TUN. The result is the Stack of a [dpr.Router]; examples/router shows a whole program. It needs Linux 5.10,
+// CAP_NET_ADMIN and CAP_NET_RAW. It changes no sysctl, routing rule or firewall.
 //
 // The rules are those of dpr/node's datapath in user space: the nftables tables "ip carom" and "ip6 carom", and tc
 // filters. Packets that the engine gives back arrive on the interface by which their clients do, so the firewall and

@@ -1,5 +1,4 @@
-// Package gue carries packets between the hosts of a cluster in Generic UDP
-// Encapsulation, UDP port 6080.
+// Package gue carries packets between the hosts of a cluster in Generic UDP Encapsulation (GUE), on UDP port 6080.
 //
 // An [Uplink] is a [dpr.Device] over one UDP socket, or over anything that sends and
 // receives datagrams. It is for routers that run in user space, on any system, and for the

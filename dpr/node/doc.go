@@ -1,5 +1,7 @@
-// Package node makes a program one host of a cluster. Clients dial any host, and that host either serves a connection
-// or redirects its packets to a peer with less load. A key and a service are enough:
+// Package node makes a program one host of a load-balancing cluster. It is the control plane, which runs the health
+// checks, the failure detector, IP failover and connection draining, and configures the data plane. Clients dial any host,
+// and that host either serves a connection or redirects its packets to a peer with less load. A key and a service are
+// enough:
 //
 //	n, err := node.Start(node.Config{Keys: []string{secret}, Services: []node.Service{{Name: "web", Port: 80}}})
 //	if err != nil {

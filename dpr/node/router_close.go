@@ -66,7 +66,7 @@ func (r *router) resetRedirected(ctx context.Context) (ended int) {
 	defer asking.Wait()
 	asking.Go(ctx, func() { r.flows.EndRedirected(ctx, listAlive(r.view.Load().cluster)) })
 
-	// The frontends of the peers are those that would be orphaned if no peer were left.
+	// This host acts as if all peers were gone, and so resets the connections at all of their frontends.
 	var frontends []netip.Addr
 	r.locked(func() { _, frontends = r.wiring.listOwnersAndOrphans(r.current.Load(), nil, nil) })
 	// A client of this host's own frontends is translated, too, if it has got another port.

@@ -1,7 +1,7 @@
-// Package cluster declares peers alive or dead, and decides how this host repairs what their failures break. It holds
-// the failure detector, elects the standbys that take over addresses, and says when this host must sync its flows with
-// its peers. Nothing else in a node decides those things. The packages below this one do the I/O that follows, and keep
-// the hosts in agreement about addresses, flows and persistent clients.
+// Package cluster has the failure detector and the IP failover of a node, with a quorum against split brain. It declares
+// peers alive or dead, elects the standbys that take over addresses, and says when this host must sync its flows with its
+// peers. Nothing else in a node decides those things. The packages below this one do the I/O that follows, and keep the
+// hosts in agreement about addresses, flows and persistent clients.
 //
 // A [Machine] has no lock, goroutine, clock or I/O, like the core of etcd's raft. Its driver calls
 // [Machine.Step] after each event and by [Output.Next] at the latest, makes the host match the Output, and
@@ -69,7 +69,7 @@ type Input struct {
 	Awaited []string
 	// Far says by ID whether a peer is at another site. A peer that is left out stays as it was, or is near at first.
 	Far map[string]bool
-	// NearUntil has Peer.NearUntil for the peers that Far names.
+	// NearUntil says, for the peers that Far names, until when probes have ruled out that the peer is at another site.
 	NearUntil map[string]time.Time
 	// Lossy are the IDs of the peers whose paths lose many probes. Probes show that much sooner than reports do.
 	Lossy []string

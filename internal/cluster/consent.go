@@ -1,7 +1,8 @@
 package cluster
 
-// To a host whose own link is bad, healthy peers seem to fail. If it took one over, that peer's clients would get the
-// bad link, too. This file has the rules by which a host suspects itself.
+// This file prevents a split brain that a bad link would cause. To a host whose own link is bad, healthy peers seem to
+// fail. If it took one over, that peer's clients would get the bad link, too. So a takeover needs consent: another peer
+// must confirm that it does not hear the owner either.
 
 const (
 	// maxAsked is how many peers are asked for their consent at once. One may be slow.
@@ -10,10 +11,12 @@ const (
 	soundPings = 6
 )
 
-// hasConsent reports whether a peer has just said that it does not hear an owner, or no peer could say so.
+// hasConsent reports whether a takeover has the consent that it needs: either a peer has just said that it does not hear
+// the owner, or there is no peer that could be asked.
 func (m *Machine) hasConsent(owner *peer) bool {
 	isCurrent := m.since(owner.detector.secondedAt) < m.cfg.GracePeriod/2
-	// The last standby need not be asked. Its claim says that it did not hear the owner, and it may have failed, too.
+	// A peer that had taken over the owner before need not be asked. Its claim already shows that it did not hear the
+	// owner, and it may have failed, too.
 	mustBeAsked := func(p *peer) bool { return p != owner && !p.claims(owner) && m.mayConsent(p) }
 	return isCurrent || !m.anyPeer(mustBeAsked)
 }
@@ -50,8 +53,9 @@ func (m *Machine) askForConsent() {
 	}
 }
 
-// hearsAllBadly reports whether this host had heard an owner badly before it fell silent, and hears no other peer well.
-// A peer that had fallen silent long before says nothing about this host's link.
+// hearsAllBadly reports whether this host's own link seems to be bad: it was losing the owner's reports before the owner
+// fell silent, and it hears no other peer well. A peer that fell silent long before the owner is ignored, since it says
+// nothing about this host's link.
 func (m *Machine) hearsAllBadly(owner *peer) bool {
 	isHeardWell := func(p *peer) bool {
 		return !p.heardBadly && owner.lastReceived.Sub(p.lastReceived) < m.cfg.GracePeriod

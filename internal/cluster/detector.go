@@ -71,7 +71,8 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 		m.recordResponse(p, routerless)
 		return
 	}
-	// If the ping before this one found the peer serving, it may have gone on throughout the pause between the two.
+	// If the previous ping found the peer serving, the peer may have served until this ping was sent. So its silence
+	// counts only from then on.
 	wasServing := d.responses > 0 && !d.routerless
 	if wasServing {
 		d.silence = min(d.silence, m.since(e.Sent))
@@ -165,7 +166,7 @@ func (m *Machine) checkSilence(p *peer) {
 		return
 	}
 	if !m.quorum.holds() {
-		// The network is to blame, so what this host has found says nothing about the peer.
+		// The network has failed, and not the peer, so the lost pings are not held against the peer.
 		d.lostPings = 0
 		if m.hasLongLackedQuorum() {
 			d.silence = 0
@@ -173,7 +174,8 @@ func (m *Machine) checkSilence(p *peer) {
 		return
 	}
 
-	// A ping must confirm the whole silence. One from before a suspension of this host would not.
+	// A peer is declared dead only if its silence had reached DeadAfter when it was last pinged. A ping from before this
+	// process was suspended is too old for that.
 	silenceAtLastPing := d.silence - m.since(d.lastPing)
 	servesNoFlows := d.lostPings >= maxLostPings || d.routerless
 	if servesNoFlows && silenceAtLastPing >= m.cfg.DeadAfter {
@@ -181,7 +183,8 @@ func (m *Machine) checkSilence(p *peer) {
 		p.diedAt = m.now
 		// The failover peers come to the same verdict by themselves, so nobody needs to tell them.
 		m.spreadDeparture(p, false)
-		// No standby could act without a quorum, so the time in which one may step in begins only after that.
+		// No standby can act without a quorum. So the grace period, in which a standby may still take over, begins only
+		// when the quorum is back.
 		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout)
 	}
 }
@@ -204,7 +207,8 @@ func (m *Machine) isDeclaredDead(p *peer) bool {
 	if p.timely {
 		return false
 	}
-	// A death takes DeadAfter of silence. A verdict that came much sooner after the last known report has missed that report.
+	// A host is declared dead only after DeadAfter of silence. If a verdict came much sooner after the last known report,
+	// its author has missed that report, and the verdict is ignored.
 	diedAfterLastReport := p.diedAt.After(p.lastReport.Add(m.cfg.DeadAfter / 2))
 	return p.detector.dead || diedAfterLastReport
 }

@@ -9,10 +9,10 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// All hosts hear all, but few act. A host's failover peers are the first three of its peers that report. Those that
-// could take it over come first, and among equals their rank decides. Only the failover peers ping the host often, take
-// it over, and tell the others that it is gone. So the work for one host's fault grows with the cluster, and not with
-// its square.
+// Failover peers limit the fan-out of a failure: all hosts get each other's reports, but only a few act when one fails. A
+// host's failover peers are the first three of its peers that report. Those that could take it over come first, and among
+// equals their rank decides. Only the failover peers ping the host often, take it over, and tell the others that it is
+// gone. So the work for one host's fault grows with the cluster, and not with its square.
 //
 // Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more
 // than three may take themselves for failover peers.

@@ -60,7 +60,8 @@ type Peer struct {
 	HandedBack []netip.Addr
 	// Far says that it is at another site, by the last Input that has named it, here or in an earlier router.
 	Far bool
-	// NearUntil is until when probes have ruled that out. The machine only keeps it for later probes.
+	// NearUntil is until when probes have ruled out that the peer is at another site. The machine only stores it for later
+	// probes.
 	NearUntil time.Time
 
 	pinned                      bool
@@ -222,8 +223,8 @@ func (m *Machine) recordReport(p *peer, at time.Time) {
 	}
 }
 
-// reportedAfter reports whether a peer's router ran after a time. A report that comes a little later may
-// have been on its way.
+// reportedAfter reports whether a peer's router was still running after a time. A report that arrives only a little later
+// does not prove that, since it may have been sent before.
 func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
 	return p.lastReport.Sub(t) > m.lateAfter(p.Member)
 }

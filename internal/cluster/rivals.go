@@ -25,7 +25,7 @@ type rivalry struct {
 	isUnheard bool
 }
 
-// checkRivals notices if another host may have had this host's addresses.
+// checkRivals detects that another host has, or may have had, this host's addresses, so that a sync is needed.
 func (m *Machine) checkRivals() {
 	m.detectConflicts()
 	for _, p := range m.peers {
@@ -57,7 +57,7 @@ func (m *Machine) detectConflicts() {
 	}
 }
 
-// checkReportOf compares a peer's timely report with the last one.
+// checkReportOf compares a peer's timely report with its last one, to detect a takeover that this host has missed.
 func (m *Machine) checkReportOf(p *peer) {
 	r := &p.rivalry
 	isReplaced := r.incarnation != 0 && r.incarnation != p.Incarnation
@@ -67,24 +67,30 @@ func (m *Machine) checkReportOf(p *peer) {
 		p.sync.startedAt = m.now
 	}
 
-	// Without a gap, the report that counts a takeover also names its owner.
+	// A peer's reports count its takeovers in Handovers, and name the hosts that it has taken over now. If no report was
+	// missed, a takeover of this host was named, and detectConflicts has seen it. Otherwise a changed count may stand for
+	// a takeover of this host that has ended unseen.
 	hadGap := m.now.Add(-p.OnTimeFor).After(r.checkedAt)
 	mayHideClaim := isNewRouter || hadGap || len(p.Takeovers) == 0
 	if p.Handovers != r.handovers && mayHideClaim {
 		m.suspectClaim()
 	}
-	if isReplaced { // nobody can tell what the peer's last router did at its end
+	if isReplaced {
+		// The peer has a new router. If the peer is a rival, its old router may have taken the addresses unseen.
 		if r.isUnheard || m.isRival(p) {
 			m.suspectClaim()
 		}
 	}
-	if r.isUnheard { // if this host was cut off, the report of a standby that it has never heard of may be next
+	if r.isUnheard {
+		// This host may have been cut off, and a standby that it has never heard of may be about to report. So the packets
+		// of unknown flows are held a little longer.
 		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods) + p.Delay)
 	}
 	*r = rivalry{incarnation: p.Incarnation, handovers: p.Handovers, checkedAt: m.now}
 }
 
-// checkAbsenceOf follows a late peer until it is back, or gone.
+// checkAbsenceOf notes that a late peer is a rival, which may have this host's addresses by now. If packets cease to wait
+// for that peer before it is back, it is assumed to have had them.
 func (m *Machine) checkAbsenceOf(p *peer) {
 	r := &p.rivalry
 	switch {
@@ -99,7 +105,9 @@ func (m *Machine) checkAbsenceOf(p *peer) {
 // isRival reports whether a peer may take this host over, or an owner that this host has taken over.
 func (m *Machine) isRival(p *peer) bool {
 	mayTake := func(owner *reports.Member) bool {
-		if !m.quorum.holds() { // the failover peers that this host hears may be cut off with it
+		if !m.quorum.holds() {
+			// Without a quorum, this host may be in a minority with the failover peers that it hears. So any peer that is
+			// able to take over counts.
 			return m.isAble(p.Member, owner)
 		}
 		return m.isAbleFailoverPeer(p.Member, owner)

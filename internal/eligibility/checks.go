@@ -22,8 +22,8 @@ func (c Check) isHealthy() bool { return c <= CheckSlow }
 // least half of the candidates pass in time. Slow ones are not among them: by the time they are
 // excluded too, their queues would be seconds long.
 //
-// A host whose own server passes in time honours all timeouts. The others may hang, and its own clients
-// are no more than it would have without a cluster.
+// The panic threshold does not apply on a host whose own server passes in time: that host excludes all peers whose checks
+// time out. Those may hang, and it gets no more clients of its own than it would without a cluster.
 func excludeTimeouts(hosts []Host, verdicts []Verdict) {
 	var candidates, prompt int
 	isPromptHere := false

@@ -32,8 +32,8 @@ const (
 	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan.
 	minWindowConns = 3
 	minWindowSpan  = 400 * time.Millisecond
-	// So few may be chance, and are evidence only for minEvidenceTime. Each further failure in a row doubles that time.
-	// No sample counts for longer than maxWindow.
+	// So few failures may be chance, so they count as evidence only for minEvidenceTime. Each further failure in a row
+	// doubles that time. No sample counts for longer than maxWindow.
 	minEvidenceTime = 2 * time.Second
 	maxWindow       = time.Minute
 	// If no connection ends at the other servers, monitors may be all that ends here. So the first failures must then
@@ -91,8 +91,8 @@ type Stats struct {
 // An OutlierDetector decides whether one server of one service is ejected. The zero value is ready.
 type OutlierDetector struct {
 	all sampleList
-	// redirected repeats the samples of redirected connections. In all, the host's own clients would crowd out the few
-	// trials.
+	// redirected has copies of the samples of redirected connections. They need their own list, since in the list of all
+	// samples the host's own clients would crowd out the few trials.
 	redirected sampleList
 	lastAdd    time.Time // the time as of which the server is judged
 	ejection   Ejection
@@ -242,8 +242,8 @@ func (d *OutlierDetector) judge() Ejection {
 	}
 	f := failure{
 		reply: quantile(latest.ends, lowerMedian, bytesOf),
-		// The servers that dispute the baseline may fail alike, or all servers may serve short requests besides their
-		// pools. So a quick reply alone is not enough then.
+		// If the baseline is disputed, a quick reply counts as an error only if the server then closes the connection. The
+		// other servers with Stats may fail alike, but all servers may also serve short requests besides their pools.
 		mustClose: d.isDisputed,
 	}
 	switch d.ejection {

@@ -1,6 +1,6 @@
-// Package rpc carries calls between the hosts of a cluster, for what does not fit into a datagram. Each host has one
-// TCP port for them, which uses TLS 1.3, and JSON over HTTP/1.1. Operators know it as the control channel, so the
-// package's errors begin with that word.
+// Package rpc carries remote procedure calls (RPCs) between the hosts of a cluster, for what does not fit into a datagram.
+// Each host has one TCP port for them, which uses TLS 1.3, and JSON over HTTP/1.1. Operators know it as the control
+// channel, so the package's errors begin with that word.
 //
 // A caller first proves that it has the cluster's key; see package keygate. Until then it costs next to nothing, and
 // counts against nobody. Connections and processor time are then limited by its ID and [Lane], never by its address.

@@ -1,5 +1,5 @@
-// Package policies has ready-made implementations of [lb.Policy], which choose the host that serves a new
-// connection.
+// Package policies has ready-made load-balancing algorithms. They are implementations of [lb.Policy], which choose the
+// host that serves a new connection.
 //
 // [LeastConnections] is the default, and suits nearly everybody. [Parse] makes a policy from its name and
 // parameters, as in a configuration file. docs/POLICIES.md says when to use another.

@@ -1,5 +1,5 @@
-// Package gossip relays load reports from host to host, for clusters that span several networks or have hundreds of
-// hosts. Only programs that import it link hashicorp/memberlist.
+// Package gossip relays load reports from host to host by a gossip protocol, for clusters that span several networks or
+// have hundreds of hosts. Only programs that import it link hashicorp/memberlist.
 //
 //	Peers:     []string{"10.0.0.2", "www.example.org"},
 //	Transport: gossip.New(gossip.Config{}),

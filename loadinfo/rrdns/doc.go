@@ -1,5 +1,5 @@
-// Package rrdns answers DNS queries for a cluster's name with the addresses of its live hosts. It is
-// experimental: its API may change in any release.
+// Package rrdns implements round-robin DNS: it answers DNS queries for a cluster's name with the addresses of its live
+// hosts. It is experimental: its API may change in any release.
 //
 // Round-robin DNS brings clients to a cluster in which every host is both server and router. A [Server] is an
 // authoritative name server for one name. It knows the live hosts from a [loadinfo.Table], and needs no

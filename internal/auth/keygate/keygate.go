@@ -1,6 +1,6 @@
-// Package keygate makes the caller of a TCP connection prove that it has the cluster's key, before the connection
-// gets a server's processor time or one of its slots. An address proves nothing: any user of a host can connect
-// from it.
+// Package keygate authenticates the caller of a TCP connection. The caller must prove that it has the cluster's pre-shared
+// key, before the connection gets a server's processor time or one of its slots. An address proves nothing: any user of a
+// host can connect from it.
 //
 // The called host sends 16 random bytes. The caller responds with their HMAC-SHA256, cut to 16 bytes, and gets one
 // byte that says whether it may go on. That costs microseconds, and reveals nothing about the key to a stranger who

@@ -1,4 +1,5 @@
-// Package flowsync keeps the entry host and the serving host of a connection in agreement.
+// Package flowsync synchronizes connection tracking (conntrack) between the entry host and the serving host of a
+// connection, and recovers the flows that an entry host has lost.
 //
 // An entry host sees only a client's packets, so it queries the serving host to learn whether a connection still
 // exists (query.go). A host that has just started, or taken over an address, asks its peers which connections they

@@ -1,6 +1,6 @@
-// Package frontends says at which addresses this host and its peers serve: which of the configured addresses this
-// host has (own.go), which address of a peer corresponds to each (counterparts.go), and which addresses a peer may
-// claim (filter.go). It keeps no state: an [Own] is an immutable value.
+// Package frontends keeps track of the frontend addresses (VIPs), at which this host and its peers serve. It says which of
+// the configured addresses this host has (own.go), which address of a peer corresponds to each (counterparts.go), and
+// which addresses a peer may claim (filter.go). It keeps no state: an [Own] is an immutable value.
 package frontends
 
 import (

@@ -22,7 +22,7 @@ type listener struct {
 	isBusy bool   // a call is under way
 }
 
-// sendUpdates starts a call in a group to each peer for which there is updates. A slow peer delays no other.
+// sendUpdates starts a call in a group to each peer for which there are updates. A slow peer delays no other.
 func (k *Keeper) sendUpdates(ctx context.Context, calls *panics.Group) {
 	s := k.state.Load()
 	round := k.engine.NextBindingRound()

@@ -1,7 +1,7 @@
-// Package bpf is the datapath in the kernel: tc programs that capture the first packets of new flows for
-// the engine, forward the flows that it has installed, and translate those that peers redirect to this host.
-// The programs are in src, and src/datapath.c describes the path of a packet. The Go code loads and
-// attaches them, keeps their maps equal to the node's state, and pins them for the next router.
+// Package bpf is the datapath in the kernel, an eBPF fast path: tc programs that capture the first packets of new flows
+// for the engine, forward the flows that it has installed, and translate those that peers redirect to this host. The
+// programs are in src, and src/datapath.c describes the path of a packet. The Go code loads and attaches them, keeps their
+// maps equal to the node's state, and pins them for the next router.
 //
 // On the entry host, usually only a flow's first packet enters user space, through a TUN interface. Without
 // the router's heartbeat the datapath fails open: the kernel serves new flows itself.

@@ -1,5 +1,5 @@
-// Package steer wires a router in user space to the kernel without BPF. It needs Linux 5.10, CAP_NET_ADMIN and
-// CAP_NET_RAW, also in a user namespace, and does not use connection tracking.
+// Package steer does packet steering with nftables: it connects a router in user space to the kernel without BPF. It needs
+// Linux 5.10, CAP_NET_ADMIN and CAP_NET_RAW, also in a user namespace, and does not use connection tracking.
 //
 // Packets reach the router's TUN in two ways. Incoming ones are captured by the nftables tables "ip carom" and "ip6
 // carom", which duplicate them to a next hop that is routed to the TUN, and drop the original. Outgoing ones get a

@@ -15,7 +15,7 @@ import (
 // If only the packets for one host get lost, that host notices first, since it misses reports. But it is the others that
 // redirect to it. So its probes carry an alert, which makes each peer measure for itself.
 //
-// Lateness is no loss. A probe counts as lost only if a later one has got its reply, as in RFC 8985.
+// A probe that is merely late does not count as lost. It is lost only if a later one has got its reply, as in RFC 8985.
 
 const (
 	// measureInterval is the time between two probes of a measurement.
@@ -177,7 +177,8 @@ func (m *lossMeter) settle() (hasVerdict bool) {
 		if lost < 0 {
 			return false
 		}
-		// It takes a reply to end the wait, since this router may have stalled with the missing one in its queue.
+		// The reordering window is measured up to the last reply, and not up to the present time. This router may have
+		// stalled, with the missing reply still in its queue.
 		mayBeReordered := lost > 0 && m.lastReply.Sub(m.unsettled[lost].repliedAt) < reorderWindow
 		if mayBeReordered {
 			return false

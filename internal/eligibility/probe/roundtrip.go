@@ -9,16 +9,18 @@ import (
 	"github.com/carom-dpr/carom/internal/load/price"
 )
 
-// The replies to probes tell how far a peer is. But routers reply, and a router that starts or starves does so late: on a
-// busy LAN, by up to 50 ms. Two things tell such lateness from distance. It only ever adds to a round trip, so the least
-// of many samples counts. And it scatters, while a distance gives the same time again and again.
+// This file estimates the round-trip time (RTT) to each peer from the replies to probes. Those replies come from routers,
+// and a router that starts or lacks processor time replies late: on a busy LAN, by up to 50 ms. Two things tell such a
+// delay from distance. The delay only ever adds to the RTT, so the least of many samples counts. And the delay scatters,
+// while a distance gives the same time again and again.
 //
 // So a peer is near until it has proved to be far, and one quick reply makes it near again.
 // A full uplink delays all probes alike, as a distance does. But no queue makes a round trip shorter, so that one reply
 // keeps the peer near for a day.
 //
-// The proof takes seconds, in which clients go far for nothing, and persistence keeps them there. So the cluster's
-// state machine remembers the verdict while the peer is away. The next router inherits it if pinned state stays behind.
+// Proving that a peer is far takes seconds. Meanwhile clients are redirected there without need, and persistence keeps
+// them there. So the cluster's state machine remembers the verdict while the peer is away. The next router inherits it if
+// pinned state stays behind.
 //
 // While a large cluster starts, its routers may not reply quickly even once. But hosts that meet also call each other, and
 // the TCP handshake of that call needs only their kernels. So a quick handshake is a new peer's first sample. Like any
@@ -51,14 +53,14 @@ type Distance struct {
 	RoundTrip time.Duration
 	// IsFar says that the peer has proved to be so far that redirects have a price.
 	IsFar bool
-	// NearUntil is until when a quick reply to a probe rules that out.
+	// NearUntil is until when the peer cannot count as far, because it has replied quickly to a probe.
 	NearUntil time.Time `json:"-"`
 
 	recent time.Duration // what the last probes have taken, rounded down to a multiple of deadlineSlack
 }
 
-// WithoutNoise returns the Distance with a RoundTrip of 0 if the peer is near. A near peer's round trip is mostly the
-// lateness of two routers. If they set up their peers again whenever it changes, they would be later still.
+// WithoutNoise returns the Distance with a RoundTrip of 0 if the peer is near. A near peer's round trip consists mostly of
+// the delays of the two routers. If they set up their peers again whenever it changes, that work would add to the delays.
 func (d Distance) WithoutNoise() Distance {
 	if !d.IsFar {
 		d.RoundTrip = 0

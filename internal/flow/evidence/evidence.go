@@ -1,5 +1,6 @@
-// Package evidence has what the engine and the datapaths observe of how clients fare: samples of connections, and what
-// becomes of handshakes. Package eligibility judges hosts by it.
+// Package evidence has the input of outlier detection (passive health checks). That is what the engine and the datapaths
+// observe of how clients fare: samples of connections, and what becomes of handshakes. Package eligibility judges hosts by
+// it.
 package evidence
 
 import "time"

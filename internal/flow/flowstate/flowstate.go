@@ -1,4 +1,5 @@
-// Package flowstate names the states of a flow and of its socket, for the engine, the datapaths and the node.
+// Package flowstate names the connection tracking states of a flow, and the states of its socket, for the engine, the
+// datapaths and the node.
 package flowstate
 
 import "fmt"

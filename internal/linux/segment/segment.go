@@ -1,5 +1,5 @@
-// Package segment splits the engine's GSO packets into the packets that they stand for, and joins TCP segments into GSO
-// packets.
+// Package segment does segmentation and coalescing (GSO and GRO). It splits the engine's GSO packets into the packets that
+// they stand for, and joins TCP segments into GSO packets.
 //
 // A GSO packet is one TCP or UDP packet of up to 64 KiB with a [dpr.GSO] that gives the
 // length of its segments. A [Splitter] makes exactly the packets that a network card would

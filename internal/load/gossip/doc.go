@@ -1,5 +1,5 @@
-// Package gossip relays the reports of package reports from host to host, for clusters that span several
-// broadcast domains.
+// Package gossip relays the reports of package reports from host to host by a gossip protocol, for clusters that span
+// several broadcast domains.
 //
 // A [Gossip] replaces a [reports.Broadcaster]; both are transports of a [reports.Table]. It uses
 // hashicorp/memberlist to find the cluster's members: the SWIM protocol (Das, Gupta, Motivala, DSN 2002) with

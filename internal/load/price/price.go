@@ -1,6 +1,6 @@
-// Package price measures both sides of the rule for distant peers: what a redirect costs a client, and how long clients
-// wait at a host. lb.Host.RoomBeforeSpillover compares the two. The package reads no clock, so that routers and the
-// simulator share it.
+// Package price measures the two inputs of latency-aware spillover: the latency penalty, or price, of a redirect to a
+// distant peer, and how long clients wait at a host. lb.Host.RoomBeforeSpillover compares the two. The package reads no
+// clock, so that routers and the simulator share it.
 package price
 
 import (

@@ -1,5 +1,5 @@
-// Package gso does in software what a packet has left to a network card: it splits a GSO packet into the packets that it
-// stands for, and completes partial checksums. Nothing here allocates or blocks.
+// Package gso does segmentation offload (GSO) and checksum offload in software: it splits a GSO packet into the packets
+// that it stands for, and completes partial checksums. Nothing here allocates or blocks.
 package gso
 
 import (
