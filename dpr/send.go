@@ -51,7 +51,7 @@ func staysWhole(p *Packet, h *header.Packet, of *service) bool {
 	case h.Fragment: // A later fragment has no ports, but QUIC sends no fragments.
 		return true
 	}
-	return h.Proto == header.ProtoUDP && of != nil && !of.activeBalancer().QUIC
+	return h.Proto == header.ProtoUDP && of != nil && !of.isQUIC()
 }
 
 // replyMTU returns how long a server's packet may be on its way back through the tunnel.

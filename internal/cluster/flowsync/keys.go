@@ -22,7 +22,7 @@ const (
 
 var errMalformedKeys = errors.New("the list of flows is malformed: run the same release on all hosts")
 
-// MarshalText implements encoding.TextMarshaler.
+// MarshalText returns the keys as text.
 func (q Keys) MarshalText() ([]byte, error) {
 	packed := make([]byte, 0, len(q)*2*(1+ipv4Len+portLen))
 	for _, key := range q {
@@ -43,7 +43,7 @@ func appendEndpoint(b []byte, at netip.AddrPort) []byte {
 	return binary.BigEndian.AppendUint16(b, at.Port())
 }
 
-// UnmarshalText implements encoding.TextUnmarshaler.
+// UnmarshalText is the reverse of MarshalText.
 func (q *Keys) UnmarshalText(text []byte) error {
 	packed, err := base64.StdEncoding.AppendDecode(nil, text)
 	if err != nil {
