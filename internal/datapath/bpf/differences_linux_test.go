@@ -102,15 +102,6 @@ var differences = []difference{
 		},
 	},
 	{
-		"IPv6 fragments for this host's own addresses in the tunnel",
-		"They come by the router's socket. The programs would take what the engine gives back for a client's packet, " +
-			"so the engine drops it if this host has redirected the flow.",
-		func(x *trial) bool {
-			isForThisHost := x.fromTunnel() && x.isOwnAddr(x.hdr.Destination().Addr())
-			return isForThisHost && x.hdr.Version == 6 && x.hdr.Fragment && len(x.engine) > 0 && x.engine[0].to == toStack
-		},
-	},
-	{
 		"unknown fields of GUE",
 		"Package gue drops what it does not understand. The programs check only the cookie, and what they need to find the packet.",
 		func(x *trial) bool {
