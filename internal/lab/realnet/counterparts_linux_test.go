@@ -126,7 +126,7 @@ func TestServicesThatShareAPort(t *testing.T) {
 		configs := make(map[*host]node.Config)
 		for _, h := range w.hosts {
 			cfg := h.withSecond(t, "")
-			cfg.Services, cfg.Pin, cfg.NoPin = nil, lab.PinDir(t), h == a
+			cfg.Services, cfg.Pin, cfg.NoPin = nil, lab.PinDir(t), false
 			for name, at := range frontends(h) { // in any order
 				h.serveAt(t, at)
 				h.serveDatagramsAt(t, at)
@@ -146,6 +146,9 @@ func TestServicesThatShareAPort(t *testing.T) {
 		for _, restarted := range []*host{nil, b, a} {
 			if restarted != nil {
 				restarted.stop()
+				if restarted == a {
+					loseFlows(t, configs[a].Pin)
+				}
 				restarted.open(t, configs[restarted])
 				w.await(t)
 			}

@@ -3,6 +3,7 @@ package realnet
 import (
 	"net"
 	"net/netip"
+	"os"
 	"testing"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -60,6 +62,14 @@ func TestTakeover(t *testing.T) {
 	})
 }
 
+// loseFlows makes the kernel forget the flows of a stopped router, as the crash of one without pins does. A router that
+// stops without pins would reset its connections instead.
+func loseFlows(t *testing.T, pin string) {
+	t.Helper()
+	require.DirExists(t, pin)
+	require.NoError(t, os.RemoveAll(pin))
+}
+
 // A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
 func TestSyncWithoutProbes(t *testing.T) {
@@ -71,13 +81,16 @@ func TestSyncWithoutProbes(t *testing.T) {
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
 	server := b.serve(t, port)
-	a.open(t, a.role("b").config())
+	entry := a.role("b")
+	entry.Pin = lab.PinDir(t)
+	a.open(t, entry.config())
 	b.open(t, b.role("").config())
 	c := servedBy(t, w.client, a.at(port), "b")
 	require.NoError(t, server.listener.Close())
 	eventually(t, "b takes nothing new", func() bool { return !b.node.Control().Status().Services[service].Healthy })
 	a.stop()
-	a.open(t, a.role("b").config())
+	loseFlows(t, entry.Pin)
+	a.open(t, entry.config())
 	require.NoError(t, c.echo())
 	b.serve(t, port)
 	w.requireAsNew(t, c)
