@@ -84,15 +84,16 @@ func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 			p.Mode = Relayed
 		}
 		s.fragmentToFit(p, mtu)
-		s.trackOffloadedRequest(j.hdr)
+		s.trackOffloadedRequest(j)
 	}
 }
 
 // trackOffloadedRequest tells an Offload of a datagram that passes it by. The Offload may have counted a long one already.
-// That does no harm, since the count only tells sessions from lookups, which are short.
-func (s sender) trackOffloadedRequest(h *header.Packet) {
+// Its flow then becomes lasting, or a session, a datagram early. That does no harm, since lookups are short.
+func (s sender) trackOffloadedRequest(j *job) {
+	h := j.hdr
 	if offload := s.engine.cfg.Offload; offload != nil && h.Proto == header.ProtoUDP && h.FragOffset == 0 {
-		offload.TrackRequest(FlowKey{Client: h.Source(), Frontend: h.Destination()})
+		j.await(func() { offload.TrackRequest(FlowKey{Client: h.Source(), Frontend: h.Destination()}) })
 	}
 }
 

@@ -79,7 +79,7 @@ var loggedTransitions = []struct {
 	},
 }
 
-// silentPeriods is how many report periods a host can be quiet before it counts as silent.
+// silentPeriods is how many report periods may pass without a peer's report before the log calls it silent.
 const silentPeriods = 3
 
 func (l peerLog) loggedStateOf(p *cluster.Peer) loggedState {
@@ -177,7 +177,7 @@ func (l peerLog) logSync(was, p *cluster.Peer) {
 		l.logger.Warn("a peer accepts connections but does not respond to queries in time, so this host may reset connections that it serves: "+
 			"see its log, and give its router more processor time", "peer", p.ID, "at", p.Node)
 	case p.SyncFailed && hasChanged:
-		l.logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
+		l.logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: see its log, or open its TCP port",
 			"peer", p.ID, "at", p.Node)
 	case hadFailed && !p.SyncFailed && p.State == cluster.Alive:
 		l.logger.Info("a peer responds to queries again", "peer", p.ID)

@@ -51,7 +51,7 @@ type Peer struct {
 	HasStandby bool
 	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
 	SyncFailed bool
-	// SyncSlow says that SyncFailed is set although its port is open.
+	// SyncSlow says that SyncFailed is set, and that the last sync reached the peer but timed out.
 	SyncSlow bool
 	// Takeover is this host's claim to its addresses.
 	Takeover Takeover

@@ -68,8 +68,8 @@ func (m *Machine) checkReportOf(p *peer) {
 	}
 
 	// A peer's reports count its takeovers in Handovers, and name the hosts that it has taken over now. If no report was
-	// missed, a takeover of this host was named, and detectConflicts has seen it. Otherwise a changed count may stand for
-	// a takeover of this host that has ended unseen.
+	// missed and this one names a takeover, that explains a changed count, and detectConflicts has seen it. Otherwise the
+	// change may stand for a takeover of this host that has ended unseen.
 	hadGap := m.now.Add(-p.OnTimeFor).After(r.checkedAt)
 	mayHideClaim := isNewRouter || hadGap || len(p.Takeovers) == 0
 	if p.Handovers != r.handovers && mayHideClaim {

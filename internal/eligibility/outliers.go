@@ -101,7 +101,8 @@ type OutlierDetector struct {
 	baseline Stats
 	// isDisputed says that the baseline is poolsStats, although some other servers have real Stats.
 	isDisputed bool
-	// pooledSince is since when some other host has had many connections, but no Stats.
+	// pooledSince is since when some other host has had many connections but no Stats, as a server with connection pools
+	// has. After reportLag, such hosts count with poolsStats.
 	pooledSince time.Time
 
 	isUDP     bool
