@@ -48,7 +48,8 @@ func (as *assigner) refuseFlow(p *Packet, j *job) {
 	as.sender.refuse(p, j.hdr)
 }
 
-// unassignFlow forgets a flow.
+// unassignFlow deletes a flow from the flow table or from the Offload, whichever has it. A flow of the table also stops
+// counting as load.
 func (as *assigner) unassignFlow(j *job, b *assignment) {
 	if b.entry != nil {
 		as.view.countClosed(b.entry)
@@ -77,7 +78,8 @@ func (as *assigner) sendByAssignment(p *Packet, j *job, b *assignment) {
 	as.sender.sendToHost(p, j, b.Peer)
 }
 
-// setRelayed makes a flow's packets take the tunnel, and its replies pass this host.
+// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. It does nothing if the flow's peer is
+// gone, or is known to be unable to send its replies that way.
 func (as *assigner) setRelayed(j *job, b *assignment) {
 	if to := as.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
 		return

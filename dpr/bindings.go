@@ -30,17 +30,18 @@ const (
 	// classUnproven has the bindings that only a SYN has made, which may be forged. They keep a new client's connections
 	// together until its host has seen a handshake. No peer hears of them, and they give way when the table is full.
 	classUnproven flowtable.Class = iota
-	// classHeard has the bindings that this host has received from elsewhere, and has not changed itself.
+	// classHeard has the bindings that this host has received from a peer or from its file, and need not send to its peers.
 	classHeard
-	// classChanged has the bindings that this host has made, moved or renewed, in that order.
+	// classChanged has the bindings that this host has made, moved or renewed, and so must send to its peers. They are
+	// sorted by the time of their last change.
 	classChanged
 )
 
 // unprovenTime is how long an unproven binding lasts after its last SYN, unless the persistence is shorter.
 const unprovenTime = 10 * time.Second
 
-// recordsPerFlow is how many bindings, and how many QUIC IDs, have room for each of Config.MaxFlows. Both outlast their
-// flows, and unused room costs next to nothing.
+// recordsPerFlow sizes the table of bindings and the table of QUIC IDs: each has this many entries for each of
+// Config.MaxFlows. Bindings and IDs outlast their flows, and unused room costs next to nothing.
 const recordsPerFlow = 2
 
 // createOnce makes the table of bindings or of QUIC IDs, unless it exists. The caller holds the engine's lock.
@@ -128,8 +129,9 @@ type bindingSlot struct {
 	now      time.Duration // on the engine's clock
 }
 
-// lockBinding returns the slot for a result of bindingKey, whose service must bind clients, or have done so. A binding
-// whose time is over is removed first, and one that is too far ahead is dated back.
+// lockBinding locks and returns the slot for a key from bindingKey. The caller must unlock it. The key's service must bind
+// clients, or have done so. lockBinding also deletes the slot's binding if that has expired, and corrects its time of last
+// use if that lies too far in the future; see isTooFarAhead.
 func (e *Engine) lockBinding(v *view, key flowtable.Key, now time.Duration) bindingSlot {
 	table := e.bindings.table.Load()
 	s := bindingSlot{engine: e, key: key, balancer: v.states[key.Service].currentBalancer(), now: now}
@@ -144,12 +146,14 @@ func (e *Engine) lockBinding(v *view, key flowtable.Key, now time.Duration) bind
 	return s
 }
 
-// lockBinding returns the slot of a flow's client.
+// lockBinding locks and returns the slot for the binding of a flow's client; see Engine.lockBinding. The caller must unlock
+// it.
 func (pl placer) lockBinding(j *job) bindingSlot {
 	return pl.engine.lockBinding(pl.view, pl.view.bindingKey(j.key), pl.now)
 }
 
-// isOver reports whether a binding has been idle for its time. b is the balancer of its service.
+// isOver reports whether a binding has expired: it has been unused for its whole lifetime, or its service no longer binds
+// clients. b is the balancer of that service.
 func (t binding) isOver(b *balancer, now time.Duration) bool {
 	if !b.bindsClients() {
 		return true
@@ -181,11 +185,11 @@ func (s *bindingSlot) add() bool {
 	return true
 }
 
-// roomForUDP returns up to how many bindings a table takes new clients of UDP services. Such clients may be forged, so
-// they must leave half of the table to those that a handshake proves.
+// roomForUDP returns the number of bindings from which on the table accepts no new clients of UDP services. That is half of
+// its capacity: such clients may be forged, so the other half is kept for clients that have completed a TCP handshake.
 func roomForUDP(bindings *flowtable.Table) int { return bindings.Cap() / 2 }
 
-// hasPersistentUDP reports whether roomForUDP limits one of the services.
+// hasPersistentUDP reports whether any UDP service has session persistence. Only such services are limited by roomForUDP.
 func (v *view) hasPersistentUDP() bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool {
 		return s != nil && s.Proto == UDP && s.currentBalancer().isPersistent()
@@ -231,8 +235,9 @@ func (s *bindingSlot) nextVersion() uint32 {
 	return uint32(min(max(seconds, int64(s.version())+1), math.MaxUint32))
 }
 
-// renew records that the client of a proven binding had a flow at some time. The binding is dated ahead, so that the
-// peers need to hear of only a few of its uses.
+// renew records that the client of a proven binding had a flow at the time used. Unless the binding's time of last use is
+// still far enough ahead, renew sets it into the future, and marks the binding to be sent to the peers. So the peers need
+// to hear of only a few of its uses.
 func (s *bindingSlot) renew(used time.Duration) {
 	bindingTime := s.balancer.BindingTime()
 	isCovered := s.idleTime(used+choice.ListingInterval(bindingTime)+choice.BindingPeriod) <= 0
@@ -242,7 +247,8 @@ func (s *bindingSlot) renew(used time.Duration) {
 	}
 }
 
-// merge takes in another host's copy of the binding. The result does not depend on the order in which copies come.
+// merge merges another host's copy of the binding into this host's. The host of the higher version wins, and so does the
+// later time of use, so the order in which copies come does not matter. It returns false if the table has no room.
 func (s *bindingSlot) merge(other *choice.Binding) (hasRoom bool) {
 	if !s.add() {
 		return false

@@ -23,8 +23,9 @@ func (v *view) findPersistentService(name string) *service {
 	return nil
 }
 
-// ProveClient says that a client has completed a handshake with this host's server. The engine needs to be told only of
-// the flows of an Offload.
+// ProveClient records that a client has completed a handshake with this host's server. That renews the client's binding, or
+// else binds the client to this host. It is needed only for the flows of an Offload, since the engine sees the others
+// itself.
 func (e control) ProveClient(service string, client netip.Addr, now time.Time) {
 	v := e.view.Load()
 	if s := v.findPersistentService(service); s != nil {
@@ -32,8 +33,9 @@ func (e control) ProveClient(service string, client netip.Addr, now time.Time) {
 	}
 }
 
-// RenewBinding says that a flow exists. It renews the client's binding, or else binds the client to the flow's host.
-// Such a flow is older than the binding, or the kernel has served it without the engine.
+// RenewBinding is called for each flow that still exists. It renews the binding of the flow's client or, if there is none,
+// binds the client to the flow's host. A flow can lack a binding if it began before the service bound clients, or if the
+// kernel has served it without the engine.
 func (e control) RenewBinding(f *FlowInfo, now time.Time) {
 	v := e.view.Load()
 	key, s := v.keyOf(f.Proto, f.FlowKey)
@@ -99,7 +101,8 @@ func (e control) BindingPage(at uint64, limit int, now time.Time) (page iter.Seq
 	return e.describeBindings(slices.Values(entries), now), next
 }
 
-// NextBindingRound begins a round of updates, and returns its number. The first is 1.
+// NextBindingRound advances the counter that dates the changes of bindings, and returns its new value, which is 1 at first.
+// BindingUpdates takes such a value, and returns the changes that were made since.
 func (e control) NextBindingRound() uint32 { return e.bindings.round.Add(1) }
 
 // BindingUpdates is Bindings for those that this host has made, moved or renewed since a round began. Its cost does not
@@ -145,7 +148,8 @@ func (e control) ExpireBindings(at time.Time) {
 	}
 }
 
-// FindBinding returns the host that the client of a flow is bound to.
+// FindBinding returns the host that the client of a flow is bound to. If that binding has expired, FindBinding deletes it
+// and finds nothing.
 func (e control) FindBinding(proto Proto, tuple FlowKey, now time.Time) (host choice.Candidate, found bool) {
 	v := e.view.Load()
 	key, s := v.keyOf(proto, tuple)

@@ -34,8 +34,8 @@ const (
 	// flagSocketGone marks a flow that is closed because its serving host said that there is no
 	// such connection, not because the client ended it.
 	flagSocketGone
-	// flagActive marks an unconfirmed flow that has had a packet in this round. A busy connection is never silent, so
-	// the serving host is queried by the flow's age.
+	// flagActive marks an unconfirmed flow that has had a packet since its last review. Packets do not restart the timer of
+	// such a flow, or the serving host would never be asked about a busy one. They set this flag instead.
 	flagActive
 	// flagSeqJumped marks a flow whose expected sequence number jumped by more than endWindow:
 	// either data was lost on the way here, or somebody forged some. A forger would know
@@ -129,7 +129,8 @@ func (f tcpFlow) recordServerACK(ack uint32) {
 	}
 }
 
-// hasAckedFIN reports for each end whether it has acknowledged the other's FIN.
+// hasAckedFIN reports for each end whether it has acknowledged the other's FIN. Both results are false until the server has
+// sent its FIN.
 func (f tcpFlow) hasAckedFIN() (client, server bool) {
 	if !f.hasServerFIN() {
 		return false, false
@@ -155,7 +156,7 @@ func (f udpFlow) get(field udpField) uint8 {
 	return uint8(f.Word & uint32(field) >> field.shift())
 }
 
-// set stores the field's highest value if n is higher.
+// set stores n in a field of the entry. If n does not fit, it stores the highest value that does.
 func (f udpFlow) set(field udpField, n uint8) { f.store(field, min(uint32(n), field.limit())) }
 
 func (f udpFlow) store(field udpField, n uint32) {
@@ -186,7 +187,8 @@ func (f udpFlow) clientIdle(now uint32) time.Duration {
 func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }
 func (f udpFlow) recordReply()   { f.SetFlags(flagLatePacket) }
 
-// recordFurtherRequest notes a client's datagram that is not its first.
+// recordFurtherRequest counts a client's datagram that is not its first. The second datagram sets flagSentTwice, and the
+// third flagSession.
 func (f udpFlow) recordFurtherRequest() {
 	if hasFlags(f.Entry, flagSentTwice) {
 		f.SetFlags(flagSession)
@@ -196,7 +198,9 @@ func (f udpFlow) recordFurtherRequest() {
 
 func (f udpFlow) isSession() bool { return hasFlags(f.Entry, flagSession) }
 
-// isNewID reports whether a QUIC ID is to be recorded, because its hash or the period differs from the last one.
+// isNewID reports whether a QUIC ID must be recorded, and if so remembers it as the flow's last ID. It must be if its hash
+// or the period (see idRenewal) differs from the last one, unless the flow has had maxNewIDs in this period. A new period
+// resets that count.
 func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 	if uint8(f.Seq()) != period {
 		f.set(udpNewIDs, 0)
@@ -240,7 +244,8 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 // length of the client's QUIC IDs, or 0. Times are on the engine's clock.
 type binding struct{ entry *flowtable.Entry }
 
-// isProven reports whether there is a binding that holds for the whole cluster; see classUnproven.
+// isProven reports whether the client has a binding, and that binding is valid on all hosts. One that only a SYN has made
+// is not, since the SYN may be forged; see classUnproven.
 func (t binding) isProven() bool { return t.entry != nil && t.entry.Class() != classUnproven }
 
 func (t binding) host() uint32    { return t.entry.Peer() }
@@ -252,7 +257,7 @@ func (t binding) setHost(host, version uint32) {
 	t.entry.Word = version
 }
 
-// setIDLen ignores an unknown length.
+// setIDLen stores the length of the client's QUIC IDs in the binding. It does nothing if n is 0, which means unknown.
 func (t binding) setIDLen(n uint8) {
 	if n != 0 {
 		t.entry.ClearFlags(0xff)

@@ -12,9 +12,11 @@ import (
 // it see a server's reset. So it queries the serving hosts, which have the sockets. This file has the one rule for
 // when it does, and for when a flow expires. The flow table and an Offload only supply the facts.
 const (
-	// shortInterval is longer than most handshakes and many connections take, so those cost no query.
+	// shortInterval is how often flows are reviewed whose connections are not confirmed yet. Most handshakes and many
+	// connections are over sooner, so those cost no query.
 	shortInterval = time.Second
-	// idleInterval keeps counts right to within seconds, at one query for each silence of that length.
+	// idleInterval is how long an open connection may be idle before its serving host is asked whether it still exists. So
+	// a connection whose end was not seen counts as load for only about that long.
 	idleInterval = 15 * time.Second
 	// closedInterval is when a peer is queried about a connection that its client has reset: the
 	// server may have ignored the reset (RFC 5961, section 3.2).
@@ -37,7 +39,7 @@ const (
 	forever = time.Duration(math.MaxInt64)
 )
 
-// A flowAction is what is to be done with a flow.
+// A flowAction is the result of reviewing a flow: whether to keep it, query its serving host, expire it or establish it.
 type flowAction uint8
 
 const (
@@ -55,7 +57,8 @@ type flowFacts struct {
 	// last packet, and round the time since the last review.
 	age, idle, round time.Duration
 	timeout          time.Duration
-	// presumedOpen says that the serving host may have confirmed the flow.
+	// presumedOpen says that the flow's connection is taken to exist at its serving host, which has confirmed it or may
+	// have.
 	presumedOpen bool
 	// obsolete says that the entry has lost its purpose: its peer is gone, or the handshake that it supervised is over.
 	obsolete bool
@@ -75,7 +78,7 @@ type serverFacts struct {
 
 func (s *serverFacts) isUnresponsive() bool { return s.silence >= unresponsiveAfter }
 
-// nextAction decides about a flow.
+// nextAction decides whether a flow is kept, queried about, expired, or taken for established. It changes nothing.
 //
 // A connection lives as long as its socket. So one that is presumed open times out only if its serving host has
 // been silent for as long as its client: until then that host would have said that it is gone.
@@ -127,7 +130,8 @@ func (f *flowFacts) retryPause() time.Duration {
 	return pause
 }
 
-// isDue reports whether the time for a regular query has come within the last round.
+// isDue reports whether the serving host is due for a regular query about the flow. It is if the flow's age or idle time
+// has passed one of the marks of hasPassedMark since the last review.
 func (f *flowFacts) isDue() bool {
 	first := firstQuery(f.state)
 	if !f.presumedOpen {

@@ -19,7 +19,8 @@ type deferredPacket struct {
 	route   route
 }
 
-// maxReady has room for the fragments of a whole batch of the longest packets.
+// maxReady is the capacity of a readyQueue, in packets. It is enough for the fragments of a whole batch of the longest
+// packets.
 const maxReady = 4096
 
 // A readyQueue has the deferred packets that can go, in order: the later fragments of packets that had to be
@@ -72,10 +73,10 @@ func (q *readyQueue) pop(p *Packet, r *route) bool {
 // displaced fragment is not lost: it goes to this host's kernel, for which its datagram may be.
 const (
 	heldRings = 64
-	// heldRingLen is more than the fragments of the longest datagram on an Ethernet.
+	// heldRingLen is how many waiting fragments one ring stores. That is more than the longest datagram has on an Ethernet.
 	heldRingLen = 64
-	// holdTime is far longer than any reordering, and shorter than the time after which a
-	// sender repeats a lost datagram (RFC 6298, section 2.1: 1 s).
+	// holdTime is how long a fragment waits for the first fragment of its datagram. It is far longer than any reordering,
+	// and no longer than the time after which a sender repeats a lost datagram (RFC 6298, section 2.1: 1 s).
 	holdTime = time.Second
 )
 
@@ -124,7 +125,8 @@ func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
 	p.Verdict = ToEngine
 }
 
-// releaseFragments lets the held fragments of a datagram follow the first one.
+// releaseFragments queues the fragments that have waited for a datagram's first fragment, so that they are sent along its
+// route r.
 func (c *callState) releaseFragments(key *flowtable.Key, r *route) {
 	held := &c.engine.held
 	if held.length.Load() == 0 {
@@ -141,7 +143,8 @@ func (c *callState) releaseFragments(key *flowtable.Key, r *route) {
 	}
 }
 
-// expireFragments frees the fragments that have waited in vain.
+// expireFragments gives up on the fragments whose first fragment has not come within holdTime. They go back to the kernel,
+// or are dropped if a peer has sent them.
 func (c *callState) expireFragments() {
 	held := &c.engine.held
 	held.mu.Lock()

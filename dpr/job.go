@@ -26,20 +26,22 @@ type callState struct {
 	lastAssignment assignment
 }
 
-// A job is a packet between its passes.
+// A job holds what the engine has found out about one packet, while the passes of batch.run work on it.
 type job struct {
-	key       *flowtable.Key // of a parsed packet, like hash and service
-	hash      *uint64
-	service   *service // nil: the packet may be related to a flow, or already has its verdict
-	hdr       *header.Packet
-	shard     *flowtable.Shard // of the key, while it is locked
-	predicted prediction       // if so, hdr is filled in only if the flow does not expect the packet
-	slot      uint8            // its place in the batch's keys, hashes and hints
-	l4        uint8            // where a predicted packet's TCP header is
-	payload   uint16           // of a predicted packet, in bytes
-	seq       uint32           // of a predicted packet
-	idLen     uint8            // of a new QUIC flow; see FlowRecord.IDLen
-	route     route            // of a parsed packet, once it has its verdict
+	key     *flowtable.Key // of a parsed packet, like hash and service
+	hash    *uint64
+	service *service // nil: the packet may be related to a flow, or already has its verdict
+	hdr     *header.Packet
+	shard   *flowtable.Shard // of the key, while it is locked
+	// predicted says whether the fast path has recognized the packet. If it has, hdr is filled in only when the packet has
+	// to take the full path after all.
+	predicted prediction
+	slot      uint8  // its place in the batch's keys, hashes and hints
+	l4        uint8  // where a predicted packet's TCP header is
+	payload   uint16 // of a predicted packet, in bytes
+	seq       uint32 // of a predicted packet
+	idLen     uint8  // of a new QUIC flow; see FlowRecord.IDLen
+	route     route  // of a parsed packet, once it has its verdict
 
 	mayBeRelated bool // it is not addressed to a service's port, so the relatedHandler decides
 }
@@ -51,7 +53,8 @@ func (c *callState) lockFlow(j *job, hint uint32) (entry *flowtable.Entry) {
 	return entry
 }
 
-// await calls a Steering or an Offload, which may wait, with the job's shard unlocked. Only the job's own flow waits.
+// await runs call, which may wait for a Steering or an Offload. Meanwhile the job's shard is unlocked for all other flows,
+// so that only the job's own flow waits.
 func (j *job) await(call func()) { j.shard.Await(j.key, call) }
 
 // An assignment says who serves a flow, wherever that is stored.

@@ -21,19 +21,22 @@ const (
 	// One in trialShare new flows tries an ejected path. If the trial fails, its client fails or waits for seconds.
 	// The number is a prime, so that clients which come in a rhythm take turns.
 	trialShare = 101
-	// One in cheapTrialShare tries a peer that has not replied to SYNs, or fewer in a larger cluster. If the peer is still
-	// silent, another host serves the client after 150 ms.
+	// One in cheapTrialShare new flows tries a peer that was ejected for not replying to SYNs, or fewer in a larger
+	// cluster. Such a trial is cheap: if the peer is still silent, another host serves the client after 150 ms.
 	cheapTrialShare = 8
-	// divertInterval limits how many SYNs of a flood are diverted, since the engine has to supervise each of them.
+	// divertInterval is the least time between two SYNs of a service that this host serves itself because their path is in
+	// doubt. The engine has to supervise each of them, which would be too much work in a flood.
 	divertInterval = 50 * time.Millisecond
 )
 
 // sampling chooses the flows with which a service tests its paths.
 type sampling struct {
-	nextDiversion atomic.Int64                      // on the engine's clock
-	turns         atomic.Uint32                     // SYNs that could have been diverted
-	tookFirst     atomic.Bool                       // the first of the last two was chosen
-	untried       [flowcount.NumPaths]atomic.Uint32 // flows that could have tried an ejected path
+	nextDiversion atomic.Int64  // on the engine's clock
+	turns         atomic.Uint32 // SYNs that could have been diverted
+	// tookFirst says which of the current pair of such SYNs may be diverted: the first if it is true, and otherwise the
+	// second.
+	tookFirst atomic.Bool
+	untried   [flowcount.NumPaths]atomic.Uint32 // flows that could have tried an ejected path
 }
 
 // ejectionOf returns what seems to be wrong with a flow's path to a peer.
@@ -81,7 +84,8 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 	return placement{}, false
 }
 
-// findEjected returns an ejected peer that can serve a flow and fits a condition, or NoPeer. It looks from a position on.
+// findEjected returns an ejected peer that can serve a flow and for which fits returns true, or NoPeer. The search starts
+// at the index from in the list of ejections, and wraps around.
 func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Ejection, PeerID) bool) PeerID {
 	ejections := pl.balancer.Ejections
 	for i := range ejections {
@@ -114,9 +118,10 @@ func needsTrials(c *choice.Constraints) bool {
 	return slices.ContainsFunc(c.Ejections, getsTrials)
 }
 
-// shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
-// each two SYNs at most, so that a path which works can prove it. Chance decides which, or real and forged SYNs that
-// come in a rhythm would end in different groups.
+// shouldDivert reports whether this host is to serve a new connection itself, because the path to the policy's choice is in
+// doubt. Each call for such a path takes a turn, and a true result blocks further diversions for divertInterval. At most
+// one of each two SYNs is diverted, so that a path which works can prove it. Chance decides which, or real and forged SYNs
+// that come in a rhythm would end in different groups.
 func (pl placer) shouldDivert(j *job, peer PeerID) bool {
 	if !isSYN(j.hdr) || pl.ejectionOf(j, peer) != choice.InDoubt {
 		return false

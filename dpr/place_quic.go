@@ -22,7 +22,8 @@ const (
 	minIDLen, maxIDLen = 4, 20
 	// idRenewal is how often a flow's ID is recorded again, as in quic.h.
 	idRenewal = 32 * time.Second
-	// maxNewIDs limits the IDs of one flow in that time, or a single flow could fill the table.
+	// maxNewIDs is how many new QUIC IDs are recorded for one flow within idRenewal. Without a limit, a single flow could
+	// fill the table.
 	maxNewIDs = 255
 	// flagAmbiguous marks an ID that flows to several hosts have had, or of which only the beginning is known.
 	flagAmbiguous = 1
@@ -127,8 +128,8 @@ func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
 	}
 }
 
-// followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the
-// job's idLen.
+// followQUIC returns the host of the QUIC connection that a new flow continues, even if that host drains. It also sets the
+// job's idLen, and binds the client's address to that host if the address has no binding yet.
 func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	short, idLen := parseQUIC(p, j)
 	j.idLen = idLen

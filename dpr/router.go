@@ -39,8 +39,8 @@ type Router struct {
 	Heartbeat func(now time.Time)
 }
 
-// tickPeriod is much shorter than every timeout, and than the 500 ms without a heartbeat after which the datapath fails
-// open.
+// tickPeriod is how often a Router calls Engine.Tick and Heartbeat. It is much shorter than every timeout, and than the 500
+// ms without a heartbeat after which the datapath fails open.
 const tickPeriod = cadence.Period
 
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
@@ -164,7 +164,8 @@ func (r routerDevices) setPeers(peers []Peer) (err error) {
 type loopProgress struct {
 	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
 	seen  uint64        // steps at the last check
-	// failOpenUntil is when the loop last counted as behind, plus failOpenTime. Like seen, it belongs to the checks.
+	// failOpenUntil is until when the loop counts as behind: failOpenTime after its last backlog was noticed. Like seen, it
+	// is used only by the goroutine that checks the loop's progress.
 	failOpenUntil time.Time
 
 	since       time.Time   // since when all batches have been long; zero if the last one was short
@@ -208,14 +209,16 @@ func (p *loopProgress) backlogLimit(now time.Time) time.Duration {
 	return maxBacklog
 }
 
-// checkStuck reports whether the loop is in the same batch as at the last call.
+// checkStuck reports whether the loop is still in the same batch as at the previous call. It records the loop's position
+// for the next call.
 func (p *loopProgress) checkStuck() bool {
 	before := p.seen
 	p.seen = p.steps.Load()
 	return p.seen%2 == 1 && p.seen == before
 }
 
-// checkBehind reports whether the loop needs relief, since it has had a backlog within failOpenTime.
+// checkBehind reports whether the loop has had a backlog within the last failOpenTime, so that new flows should be kept
+// away from it. It clears backlogged, and moves failOpenUntil ahead if that was set.
 func (p *loopProgress) checkBehind(now time.Time) bool {
 	if p.backlogged.Swap(false) {
 		p.failOpenUntil = now.Add(failOpenTime)

@@ -123,7 +123,8 @@ func (s sender) drop(p *Packet, r dropReason) {
 	s.count[firstReason+int(r)]++
 }
 
-// decrementTTL lowers the packet's TTL or hop limit, the last guard against loops.
+// decrementTTL lowers the packet's TTL or hop limit, the last guard against loops. If that is used up, it turns the packet
+// into an ICMP error or drops it, and returns false.
 func (s sender) decrementTTL(p *Packet, h *header.Packet) bool {
 	ok := lowerHopLimit(p.Bytes())
 	if !ok {
@@ -140,10 +141,10 @@ func (s sender) clampMSSFor(p *Packet, h *header.Packet, addr uint16) {
 	}
 }
 
-// enforceMTU reports whether the packet, or each of its segments, fits the path to the peer. An
-// IPv4 packet that is too long but may be fragmented does, once it has been split or cut into shorter
-// segments. Others become an ICMP error that says what would fit (RFC 1191, RFC 8201). IPv6
-// packets of up to 1280 bytes fit every tunnel.
+// enforceMTU reports whether a packet, or each of its segments, can be sent on a path with this MTU. If not, it turns the
+// packet into an ICMP error that says what would fit (RFC 1191, RFC 8201). A long IPv4 packet that may be fragmented
+// passes: enforceMTU shortens the segments of a TCP GSO packet, and others are fragmented later. IPv6 packets of up to 1280
+// bytes always pass.
 func (s sender) enforceMTU(p *Packet, h *header.Packet, mtu int) bool {
 	if h.Version == 6 {
 		mtu = max(mtu, header.IPv6MinMTU)
@@ -307,8 +308,9 @@ func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 	s.count[errorsSent]++
 }
 
-// mayReply reports whether the packet's sender may get a reply and the rate limit allows it. Replies to multicast or
-// unspecified addresses could be used against third parties (RFC 1122, section 3.2.2; RFC 4443, section 2.4).
+// mayReply reports whether the packet's sender may get a reset or an ICMP error, and if so charges one to the rate limit.
+// Replies to multicast or unspecified addresses could be used against third parties (RFC 1122, section 3.2.2; RFC 4443,
+// section 2.4).
 func (s sender) mayReply(h *header.Packet) bool {
 	src := netip.AddrFrom16(h.Src).Unmap()
 	if src.IsUnspecified() || src.IsMulticast() || src.IsLoopback() || src == broadcast {
@@ -332,7 +334,8 @@ const limiterBurst = 64
 
 func (l *limiter) allow(now time.Duration) bool { return l.allowAt(now, l.interval, limiterBurst) }
 
-// allowAt is allow for a limiter whose rate only the caller knows.
+// allowAt reports whether an event may happen now, and counts it if so. Unlike allow, it takes the interval between events
+// and the burst from the caller.
 func (l *limiter) allowAt(now, interval time.Duration, burst int64) bool {
 	for {
 		next := l.next.Load()

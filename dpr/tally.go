@@ -21,8 +21,8 @@ type pathTally struct {
 	completed uint32        // the path's count at the last take, under the engine's lock
 }
 
-// tallyOf returns the tally of a flow's path to a peer. Nobody reads that of this host, which also stands in for a peer
-// that is gone.
+// tallyOf returns the handshake counters of the path from a flow's frontend to a peer, and notes that frontend in them. For
+// ThisHost, or a peer that is gone, it returns counters that nobody reads.
 func (c *callState) tallyOf(j *job, peer PeerID) *pathTally {
 	counters := c.view.countersOf(j.key.Service, c.view.peerOrLocal(peer))
 	t := &counters.tallies[flowcount.PathIndex(j.key.Addr)]
@@ -30,7 +30,8 @@ func (c *callState) tallyOf(j *job, peer PeerID) *pathTally {
 	return t
 }
 
-// countTry counts a SYN that a host has just got.
+// countTry counts a SYN that was just given to a host. If that is a peer, the SYN counts as sent on its path. If this host
+// has got it instead of a peer whose path is in doubt, it counts as diverted from that path.
 func (c *callState) countTry(j *job, s *handshake) {
 	if s.host() != ThisHost {
 		c.tallyOf(j, s.host()).sent.Add(1)

@@ -17,8 +17,8 @@ var (
 
 func (c *Config) field(name string) reflect.Value { return reflect.ValueOf(c).Elem().FieldByName(name) }
 
-// succeeding returns the configuration with its defaults and with what it inherits from the old one, or why it cannot
-// replace that.
+// succeeding prepares c to replace the configuration old: it copies the inherited fields from old, and fills in the
+// defaults. It returns an error if c is invalid, or changes a field that only a restart can change.
 func (c Config) succeeding(old *Config) (Config, error) {
 	for _, name := range inheritedFields {
 		c.field(name).Set(old.field(name))

@@ -18,11 +18,12 @@ import (
 // A program's policy or Service.Load may block, as when it calls the node and so waits for a lock of its own caller. The
 // router goes on without a stuck Build or Load. Pick is on the packets' path, and can only be watched.
 
-// callbackLimit is how long a call may take that must not block.
+// callbackLimit is how long the router waits for a function of the program that must not block, such as Service.Load,
+// before it counts that call as stuck.
 const callbackLimit = time.Second
 
-// buildPause is how long a Build that was stuck is not called. One that calls the node returns as soon as the router gives
-// up on it, and would hold up each round.
+// buildPause is how long the router does not call a policy's Build again after a call of it was stuck. A Build that calls
+// the node is stuck each time until the router gives up on it, and would delay every rebuild of the pickers.
 const buildPause = 10 * time.Second
 
 // callbacks guards the functions that a program has given for one service, and has what its policy remembers.
@@ -38,7 +39,8 @@ type callbacks struct {
 	picksBegun, picksEnded atomic.Uint64
 }
 
-// callbacksOf returns those of a service, which last as long as the service does.
+// callbacksOf returns the callbacks of a service, and creates them at the first call. watchPicks deletes them when the
+// service is gone.
 func (r *router) callbacksOf(service string) *callbacks {
 	c, _ := r.callbacks.LoadOrStore(service, &callbacks{service: service, log: r.cfg.Logger, router: r})
 	return c.(*callbacks)

@@ -51,7 +51,8 @@ func (r *router) connectionsSurvive() bool {
 	return r.parts.Pinned
 }
 
-// resetTime is how long a router that ends lets resets pass through it.
+// resetTime is how long a router goes on forwarding after it has caused connections to be reset, so that the resets can
+// still pass through it to their clients.
 const resetTime = 50 * time.Millisecond
 
 // leaveTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
@@ -116,8 +117,9 @@ func (r *router) leaveCluster(ctx context.Context) {
 	}
 }
 
-// maxLastSolicitation limits the paced pass over the clients that a peer may have failed to reset, for which the next
-// router waits. It reaches about 50,000 of them. The others learn of the end when they send.
+// maxLastSolicitation is how long a router that ends may spend on prompting clients to send a packet, so that they get a
+// reset; see flowsync.Syncer.SolicitOnce. The next router waits meanwhile. The time is enough for about 50,000 clients, and
+// the others learn of the end when they next send.
 const maxLastSolicitation = 2 * time.Second
 
 // forgetPeers takes all peers from the engine and the datapath, and tells the datapath that no router will adopt its

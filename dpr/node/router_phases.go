@@ -99,7 +99,8 @@ type conduct struct {
 	failsOpen bool
 	// mustStay says that the policy may not place them on a peer.
 	mustStay bool
-	// noTrials, ignoresBindings and learnsSessions are the constraints of those names.
+	// noTrials says that no flow tests an ejected path, and ignoresBindings that flows do not follow their clients'
+	// bindings. learnsSessions says that the router is still finding out which UDP sessions its server has.
 	noTrials, ignoresBindings, learnsSessions bool
 	// judgesShares says that the router knows enough to tell whether a host has its share of the flows.
 	judgesShares bool

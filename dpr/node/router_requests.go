@@ -53,7 +53,9 @@ func (l *loop) startRequests() {
 	l.pendingRequests = nil
 }
 
-// performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
+// performRequest performs one request of the cluster.Machine, and returns its result as an event. flows are the connections
+// to ask about in a QueryFlows request. held is for a Sync, and lists the unknown connections whose packets this host has
+// dropped.
 func (r *router) performRequest(ctx context.Context, request cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
 	e := cluster.Event{Request: request}
 	switch request.Kind {

@@ -29,7 +29,8 @@ type formerOwner struct {
 	route route
 }
 
-// noteOrphans notes an abort, if there are orphans. Call it while w.peers still has their owners.
+// noteOrphans adds an abort for the frontends that no host has any more, if there are any. startResets later resets the
+// connections at them. Call it while w.peers still has their former owners.
 func (w *wiring) noteOrphans(owners []string, orphans []netip.Addr) {
 	if len(orphans) == 0 {
 		return

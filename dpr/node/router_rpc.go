@@ -138,7 +138,8 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	return response, err
 }
 
-// maxSyncDelay is how late a response to a sync may be, so that a takeover still waits for it.
+// maxSyncDelay is how long this host may delay its response to a sync, while it moves its UDP flows away from a failed
+// host. It is less than the standby waits for that response.
 const maxSyncDelay = cluster.SyncPatience * 3 / 4
 
 // awaitUDPMove waits until this host, too, has found a peer unreachable, and has taken its UDP flows away. The peer's

@@ -16,7 +16,7 @@ import (
 // A standby needs room for a dead host's redirected flows beside its own. Only the owner knows how many it has, and only
 // the standby knows its room. So the owner reports the number, and the standby warns as it does of any table that fills.
 
-// A lastingCount adds up flows that would not give way to others.
+// A lastingCount counts, by protocol, the flows that a full table would not evict to make room for new ones.
 type lastingCount struct{ tcp, udp int }
 
 func (c *lastingCount) add(proto dpr.Proto, flows int) {

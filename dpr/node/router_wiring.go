@@ -37,8 +37,9 @@ type wiring struct {
 	takenOver  []string // the peers that this host has taken over, as of the checkpoint
 	isFinal    bool     // no router will adopt the flows
 
-	// guardedUntil is until when the guard of a boot may hold new flows. The engine holds them, too, since BPF would
-	// redirect a peer's session before the guard sees it. It is zero once the router knows its peers' sessions.
+	// guardedUntil is until when the rules of SuppressResets may drop new flows after a boot. The engine drops them, too,
+	// since BPF would redirect a peer's session before those rules see it. It is zero once the router knows its peers'
+	// sessions.
 	guardedUntil time.Time
 
 	// The peers were last computed from these.
@@ -59,8 +60,10 @@ type wiring struct {
 	shared       map[netip.Addr]int // the frontends that peers have too, each with the MTU of their tunnels
 
 	// The loop does these in the background; see startResets.
-	unsolicited []dpr.FlowKey // the connections whose clients are to be solicited
-	aborts      []*abort      // those that are not over
+	// unsolicited lists the connections whose clients have yet to be prompted to send a packet, which gets a reset if the
+	// connection is gone.
+	unsolicited []dpr.FlowKey
+	aborts      []*abort // those that are not over
 
 	applied datapath.State // the last state that the datapath has accepted
 	failed  bool           // the datapath may have parts of another state than applied
@@ -157,9 +160,9 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 	return services
 }
 
-// listHolds returns until when the packets of unknown connections are held at each address, and the addresses whose
-// hold ends now. An address that is not held has the zero time. Each hold has a deadline, in case this process dies.
-// While the hold is needed, its deadline is extended once in a period.
+// listHolds returns, for each address, until when the packets of unknown connections are held there, that is, dropped
+// instead of reset. It also returns the addresses whose hold ends now. An address without a hold has the zero time. Each
+// hold has a deadline in case this process dies, which is extended once in a period while the hold is needed.
 func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
 	add := func(addrs []netip.Addr, limit time.Duration) {
@@ -390,7 +393,8 @@ func (w *wiring) routeMTU(to netip.Addr) int {
 // ethernetMTU is the MTU assumed for unknown paths, in bytes.
 const ethernetMTU = 1500
 
-// minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
+// minPathMTU is the smallest MTU of a route that is usable. It leaves room for IPv4's minimum MTU of 68 bytes inside any
+// tunnel.
 const minPathMTU = 68 + 64
 
 // describePeers returns the peers as the engine needs them. The first withRouters of them
@@ -437,7 +441,8 @@ func (w *wiring) giveToStandbys(peers []dpr.Peer) {
 	}
 }
 
-// moveFrontends leaves out the addresses that another peer has, too, since nobody takes those over.
+// moveFrontends moves the owner's addresses and their counterparts to its standby. An address that another peer has, too,
+// is only removed from the owner, since nobody takes such an address over.
 func moveFrontends(owner, standby *dpr.Peer, peers []dpr.Peer) {
 	addrs := slices.Clone(owner.Addrs)
 	counterparts := slices.Clone(owner.Counterparts)

@@ -88,8 +88,8 @@ type Output struct {
 	Handovers uint32
 	// Hold lists the addresses at which packets of unknown flows are dropped instead of reset.
 	Hold []netip.Addr
-	// HoldNewFlows lists the addresses that this host has taken over, and at which a peer may have
-	// sessions that this host does not know yet.
+	// HoldNewFlows lists the addresses that this host has taken over, and at which a peer may have sessions that this host
+	// does not know yet. New flows that may belong to such a session are dropped there, and their clients repeat them.
 	HoldNewFlows []netip.Addr
 	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
 	// admitted, or two new hosts would wait for each other.
@@ -215,7 +215,8 @@ func (m *Machine) exportPeers() {
 	}
 }
 
-// wakeAt schedules a step at a time, unless that has passed.
+// wakeAt makes sure that the next step comes no later than t, by lowering the output's Next. It ignores a time that has
+// passed.
 func (m *Machine) wakeAt(t time.Time) {
 	if t.After(m.now) && t.Before(m.out.Next) {
 		m.out.Next = t

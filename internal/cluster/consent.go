@@ -7,7 +7,8 @@ package cluster
 const (
 	// maxAsked is how many peers are asked for their consent at once. One may be slow.
 	maxAsked = 2
-	// soundPings is how many responses in a row show that the link to a peer works.
+	// soundPings is how many pings in a row a peer must answer to show that the link to it works. If its reports are
+	// missing all the same, its router is taken to be down, and its consent is not needed.
 	soundPings = 6
 )
 
@@ -21,8 +22,8 @@ func (m *Machine) hasConsent(owner *peer) bool {
 	return isCurrent || !m.anyPeer(mustBeAsked)
 }
 
-// mayConsent reports whether a peer's router may be running. If its reports have stopped, pings must show that the link
-// is not the cause.
+// mayConsent reports whether a peer's router may be running, and so could consent to a takeover. A peer that is not dead is
+// ruled out only if its reports have stopped for the GracePeriod, while pings show that the link to it works.
 func (m *Machine) mayConsent(p *peer) bool {
 	if p.state >= Dead || m.isDeclaredDead(p) {
 		return false

@@ -16,11 +16,12 @@ const (
 	// pausePeriods is the longest normal gap between two steps, and the longest loss of quorum that one late
 	// report explains, in periods.
 	pausePeriods = 4
-	// idlePeriods is the time between two requests about hosts that are dead, in periods.
+	// idlePeriods is the time, in report periods, between two requests that are not urgent: a failover peer's pings of a
+	// dead host, or syncs that only ask for a peer's records.
 	idlePeriods = 8
-	// absenceLimit is how long packets are held for a host that sends no reports, and how long a host that shows
-	// no sign of life has a vote. Otherwise a cluster that has lost half of its hosts at once would never act
-	// again.
+	// absenceLimit limits how long an absent peer is reckoned with. After that long without a report, packets of unknown
+	// flows no longer wait for a sync with it. After that long without any sign of life, it no longer counts for the
+	// quorum. Otherwise a cluster that has lost half of its hosts at once would never act again.
 	absenceLimit = time.Hour
 )
 
@@ -97,7 +98,9 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 	}
 }
 
-// recordResponse records that a peer's kernel is there.
+// recordResponse records that a peer's kernel has responded, which clears its count of lost pings. routerless says that the
+// peer has no router, and that its flows have ended with the last one. Otherwise the peer's silence and this host's verdict
+// of death are cleared, too.
 func (m *Machine) recordResponse(p *peer, routerless bool) {
 	d := &p.detector
 	d.lostPings = 0

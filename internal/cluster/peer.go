@@ -108,9 +108,10 @@ type savedState struct {
 	state      State
 	phase      Phase
 	hasStandby bool
-	expected   bool // it is not declared dead
-	far        bool
-	nearUntil  time.Time
+	// expected says that no host has declared the peer dead.
+	expected  bool
+	far       bool
+	nearUntil time.Time
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -135,7 +136,8 @@ func (m *Machine) addPeer(member *reports.Member) *peer {
 
 func (m *Machine) anyPeer(is func(*peer) bool) bool { return slices.ContainsFunc(m.peers, is) }
 
-// observeMembers takes the latest reports.
+// observeMembers updates the peers from the latest reports, and adds the hosts that are new. It forgets a peer that has
+// left long ago, and one whose node address now reports under another ID.
 func (m *Machine) observeMembers(members []reports.Member) {
 	for _, p := range m.peers {
 		p.reporting = false
@@ -172,7 +174,7 @@ func (m *Machine) observeMembers(members []reports.Member) {
 	})
 }
 
-// observeMember takes a peer's latest report.
+// observeMember stores a peer's latest report, notes whether it is on time, and schedules a step for when it would be late.
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	reported := m.now.Add(-member.Age)
 	lateAfter := m.lateAfter(member)
@@ -195,7 +197,8 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	m.recordReport(p, m.earliestArrival(reported))
 }
 
-// observeLoss takes the verdicts of the probes. A late peer stays lossy, since it may no longer be probed.
+// observeLoss marks the peers that the probes have found lossy, and unmarks the others. A peer whose reports are late keeps
+// its mark, since it may no longer be probed.
 func (m *Machine) observeLoss(lossy []string) {
 	for _, p := range m.peers {
 		staysLossy := p.lossy && !p.timely

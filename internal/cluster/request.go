@@ -38,7 +38,8 @@ const (
 	// Inherit brings Records from this host's last router.
 	Inherit
 
-	// peerCalls is the number of the first kinds, which concern a known peer.
+	// peerCalls is the number of kinds from Ping to FetchHoldings. These are the requests to a known peer, which has one
+	// call for each.
 	peerCalls = FetchHoldings + 1
 )
 
@@ -88,8 +89,8 @@ type call struct {
 const (
 	// callTimeout is how long a request may be in flight before its event counts as lost.
 	callTimeout = 15 * time.Second
-	// flowSyncTimeout takes its place for a sync of flows. The driver may need 10 s to fetch a million, and then installs
-	// them after those of other peers. If that result were discarded, the next sync would take even longer.
+	// flowSyncTimeout replaces callTimeout for a sync that fetches flows. The driver may need 10 s to fetch a million, and
+	// then installs them after those of other peers. If that result were discarded, the next sync would take even longer.
 	flowSyncTimeout = 3 * callTimeout
 	// maxBackoff is the longest pause after a failed request, in periods.
 	maxBackoff = 4
@@ -98,7 +99,8 @@ const (
 	maxCalls = 32
 )
 
-// request lists a request to a peer in the output if its turn has come, and reports whether it has.
+// request adds a request for a peer to the output, and reports whether it did. It does not while one of that kind is in
+// flight to the peer, during the pause after a failure, or if maxCalls of that kind are in flight.
 func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) bool {
 	if kind >= peerCalls || m.underWay[kind] >= maxCalls {
 		return false
@@ -114,7 +116,7 @@ func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) bool {
 	return true
 }
 
-// countCalls counts the requests that are in flight.
+// countCalls recomputes m.underWay, the number of requests of each kind that are in flight.
 func (m *Machine) countCalls() {
 	m.underWay = [peerCalls]int{}
 	for _, p := range m.peers {

@@ -120,7 +120,8 @@ func (m *Machine) isRival(p *peer) bool {
 	})
 }
 
-// suspectClaim records that another host may have had this host's addresses until now.
+// suspectClaim records that another host may have had this host's addresses until now. As a result, this host syncs with
+// all peers again, and then announces its addresses.
 func (m *Machine) suspectClaim() {
 	m.sync.dirtyAt = m.now
 	m.sync.claimedAt = m.now

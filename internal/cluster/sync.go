@@ -14,7 +14,8 @@ import (
 // if it was sent after the last moment at which a flow could begin unnoticed. Until there is such a sync with
 // each peer, packets of unknown flows are held, and their senders repeat them.
 
-// settlePeriods is the time after which a peer is synced with again, for the handshakes that were under way.
+// settlePeriods is how many report periods are allowed for the handshakes that were under way when a sync became necessary.
+// After that time each peer is synced with a second time, to learn of those connections.
 const settlePeriods = 2
 
 // SyncPatience is how long a takeover waits for a peer's response to a sync, apart from its travel time. The sync goes on
@@ -24,10 +25,12 @@ const SyncPatience = 2 * time.Second
 
 // A flowSync says since when this host may lack flows, whichever peer serves them.
 type flowSync struct {
-	dirtyAt      time.Time // when a flow could last begin unnoticed, on any peer
-	conflict     bool      // at that time another host claimed addresses of this one
-	claimedAt    time.Time // when another host may last have had them, without this one hearing its claim
-	holdUntil    time.Time // packets are held until then, since a rival has just returned
+	dirtyAt time.Time // when a flow could last begin unnoticed, on any peer
+	// conflict says that at dirtyAt a peer claimed this host's addresses, or some that this host has taken over.
+	conflict  bool
+	claimedAt time.Time // when another host may last have had them, without this one hearing its claim
+	// holdUntil is until when packets of unknown flows are dropped instead of reset, since a rival has just returned.
+	holdUntil    time.Time
 	lastFlows    time.Time // the latest of the peers' lastFlows
 	offlineSince time.Time // since when it lacks its node address; zero while it has it
 
@@ -45,7 +48,8 @@ type peerSync struct {
 	isSlow       bool      // the last sync reached the peer, which did not respond in time
 }
 
-// stepSync requests the syncs that are due, and decides at which addresses packets are held.
+// stepSync requests the syncs that are due, and sets the output's Hold and HoldNewFlows: the addresses at which packets of
+// unknown flows are dropped, since a peer may yet list those flows.
 func (m *Machine) stepSync(in *Input) {
 	offline := slices.Contains(in.LostAddrs, m.cfg.Node.Addr())
 	if !offline {
@@ -109,7 +113,8 @@ func (p *peer) pauseSyncs() {
 	p.calls[Sync].notBefore = time.Time{}
 }
 
-// isStalled reports whether a takeover should go on without a peer, since its syncs fail or its response is overdue.
+// isStalled reports whether a takeover should go on without a peer, since its syncs fail or its response is overdue. While
+// a sync is in flight, it also schedules a step for when that becomes overdue.
 func (m *Machine) isStalled(p *peer) bool {
 	if !p.sync.failingSince.IsZero() {
 		return true
@@ -220,7 +225,8 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 	}
 }
 
-// holdsFor reports whether packets of unknown flows wait for a sync with a peer.
+// holdsFor reports whether packets of unknown flows are to be dropped instead of reset, for as long as a sync with a peer
+// is outstanding. They are if the peer may still serve flows, and may yet respond to a sync.
 func (m *Machine) holdsFor(p *peer) bool {
 	mayServeFlows := p.state < Dead && !m.isDeclaredDead(p)
 	maySyncSoon := !p.sync.failed && m.since(p.lastReport) < absenceLimit

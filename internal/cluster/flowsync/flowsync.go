@@ -81,7 +81,9 @@ type Syncer struct {
 	mu     sync.Mutex
 	queues map[dpr.PeerID]*queue
 	synced map[string]bool // the peers that have ever listed their flows to this router
-	held   Keys            // the connections whose packets the current holds have dropped
+	// held lists the unknown connections whose packets were dropped, at the addresses where this host still waits for its
+	// peers' lists of flows.
+	held Keys
 }
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.

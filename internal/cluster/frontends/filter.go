@@ -35,7 +35,8 @@ func aliasesPerPeer(peers map[string]reports.Member) int {
 // value is ready.
 type AliasWarning struct{ isLogged bool }
 
-// Update takes the argument and the result of each call of FilterPeers.
+// Update logs a warning when the peers' addresses begin to exceed maxAliases. Call it after each call of FilterPeers, with
+// that call's argument and result.
 func (w *AliasWarning) Update(reported, filtered map[string]reports.Member, log *slog.Logger) {
 	total := 0
 	for id := range filtered {

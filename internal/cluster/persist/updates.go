@@ -56,7 +56,8 @@ func (k *Keeper) sendUpdates(ctx context.Context, calls *panics.Group) {
 	maps.DeleteFunc(k.listeners, func(id string, l *listener) bool { return !l.isBusy && s.Cluster.Peer(id) == nil })
 }
 
-// beginUpdates returns since which round a peer lacks the updates, unless a call to it is under way.
+// beginUpdates marks a peer as busy until endUpdates, and returns the round from which on it lacks the updates. If the peer
+// is busy already, since a call to it is under way, isFree is false.
 func (k *Keeper) beginUpdates(peer string) (since uint32, isFree bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -72,7 +73,7 @@ func (k *Keeper) beginUpdates(peer string) (since uint32, isFree bool) {
 	return l.since, true
 }
 
-// endUpdates records that a peer has the updates from before a round.
+// endUpdates records that a peer has all updates from before a round, and that no call to it is under way any more.
 func (k *Keeper) endUpdates(peer string, round uint32) {
 	k.mu.Lock()
 	defer k.mu.Unlock()

@@ -27,7 +27,8 @@ const (
 	// maxReplyGap is the longest time without a reply that counts as loss. After a longer one, a router may have
 	// stalled, and after 0.75 s the kernel no longer gives it any probes.
 	maxReplyGap = 600 * time.Millisecond
-	// maxUnsettled is how many probes may await their fate. If there are more, the measurement is put off.
+	// maxUnsettled is how many probes of a measurement may be neither answered nor known to be lost. When there are that
+	// many, the measurement ends without a verdict, and is repeated after remeasureAfter.
 	maxUnsettled = 40
 	// remeasureAfter is the pause after a measurement that has not found the path sound.
 	remeasureAfter = 5 * time.Second
@@ -130,7 +131,8 @@ func (p *pathTable) measureLoss(now time.Time, log func(peer string, percent int
 	return probes
 }
 
-// startMeasurement reports whether there is a path to measure.
+// startMeasurement starts a meter's next measurement, on another path to the same peer if its own no longer works. If no
+// path works, it postpones the measurement and returns false.
 func (p *pathTable) startMeasurement(m *lossMeter, now time.Time) bool {
 	if m.path.best == nil {
 		other := p.findWorkingPath(m.path.key.peer)
@@ -204,7 +206,8 @@ func (m *lossMeter) rest(now time.Time) {
 	m.dueAt = now.Add(remeasureAfter)
 }
 
-// nextProbe returns a probe like those of the path's best candidate. It is as long, since a bad cable hits long packets most.
+// nextProbe returns the measurement's next probe, and adds it to those that await a reply. It has the mode and the length
+// of the path's best candidate, since a bad cable hits long packets most.
 func (m *lossMeter) nextProbe(now time.Time) probe {
 	if m.path.best != nil {
 		m.model = m.path.best

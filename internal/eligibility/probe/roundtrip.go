@@ -29,8 +29,8 @@ import (
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
 	MaxRoundTrip = 300 * time.Millisecond
-	// nearFor is how long a quick reply keeps a peer near. That is renewed only once in nearRenewal, since each change is
-	// saved for the next router.
+	// nearFor is how long a peer counts as near after one quick reply. Further quick replies extend that time at most once
+	// in nearRenewal, since each change is saved for the next router.
 	nearFor     = 24 * time.Hour
 	nearRenewal = time.Hour
 
