@@ -60,7 +60,7 @@ func largeReport() Report {
 		Cluster: math.MaxUint64, State: Draining, Final: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
 	r.TakeoverFlows = TakeoverFlows{Standby: math.MaxUint32, Count: math.MaxUint32}
-	for i := range 7 { // no more fit beside so many services
+	for i := range MaxFrontends / 2 { // no more fit beside so many services
 		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))
 	}
 	for i := range maxTakeovers {
