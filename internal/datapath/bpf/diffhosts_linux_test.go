@@ -325,9 +325,26 @@ func (h bpfHost) reinject(t *testing.T, b []byte) {
 	const wraparound = uint64(tick) << 32
 	h.diff.router.shared.Heartbeat -= wraparound
 	defer h.diff.Heartbeat()
+	defer h.keepReplyModes(t)()
 	verdict, out := h.diff.run(t, h.diff.progs.objects.Ingress, b)
 	if !strings.Contains(verdict, "captured") { // from_engine drops it
 		h.recordOutput(verdict, out, false)
+	}
+}
+
+// keepReplyModes returns a function that restores the map tunnel_and_back. Ingress takes a packet for a peer's frontend
+// for one that has come by link, and records that. It records nothing for one that from_engine has reinjected.
+func (h bpfHost) keepReplyModes(t *testing.T) (restore func()) {
+	modes := map[uint32]uint32{}
+	for slot := range h.diff.hosts {
+		var mode uint32
+		require.NoError(t, h.diff.progs.objects.TunnelAndBack.Lookup(slot, &mode))
+		modes[slot] = mode
+	}
+	return func() {
+		for slot, mode := range modes {
+			require.NoError(t, h.diff.progs.objects.TunnelAndBack.Put(slot, mode))
+		}
 	}
 }
 
