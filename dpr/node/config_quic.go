@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// A QUIC service shares its sticky sessions with the persistent TCP service on the same port, which is called its twin.
+// A QUIC service shares its sticky sessions with the persistent TCP service on the same address and port, its twin.
 // The reason is that a browser switches between TCP and QUIC, and expects to find its session.
 
 // findTCPTwin returns the name of the persistent TCP service that has a port and an address of a QUIC service, or "".

@@ -44,9 +44,16 @@ func (r *router) countRedirected(count *lastingCount, peer *reports.Member) {
 	}
 }
 
+// forwardsForPeer reports whether this host's table has the flows of a peer whose addresses it has taken over. A forecast
+// would then count these flows twice as soon as that peer is back.
+func (r *router) forwardsForPeer() bool {
+	return slices.ContainsFunc(r.view.Load().cluster.Peers, func(p cluster.Peer) bool { return len(p.CapturedAddrs()) > 0 })
+}
+
 // findTakeoverFlows counts the flows that this host's standby would have to add to its table.
 func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
-	if len(r.view.Load().inUse) == 0 { // An idle router must stay cheap.
+	isIdle := len(r.view.Load().inUse) == 0 // An idle router must stay cheap.
+	if isIdle || r.forwardsForPeer() {
 		return reports.TakeoverFlows{}
 	}
 	members := r.table.Members(now)
@@ -79,7 +86,7 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 			inherited = max(inherited, int(p.TakeoverFlows.Count))
 		}
 	}
-	if inherited == 0 {
+	if inherited == 0 || r.forwardsForPeer() {
 		return
 	}
 

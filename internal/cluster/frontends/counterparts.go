@@ -12,9 +12,9 @@ import (
 // A host serves a redirected flow at its own counterpart of the frontend: the address with the same service, family and
 // position. Both hosts find it from the same reports, so a flow is redirected only to a host that will serve it.
 //
-// Hosts may also share a frontend, as behind ECMP. A peer cannot tell whether a packet for it comes from a client or
-// from this host, and would decide again, unless it comes through the tunnel. The peer's replies go straight to
-// the client, since they cannot name the entry host.
+// Hosts may also share a frontend, as behind ECMP. Redirected packets for it must use the tunnel, or the peer would take
+// them for a client's and place the flow again. The peer's replies go straight to the client: their source is the shared
+// address, which does not say which host is the entry host.
 
 // Counterparts pairs a peer's addresses with this host's.
 func (o *Own) Counterparts(m *reports.Member) (list []dpr.Counterpart) {
