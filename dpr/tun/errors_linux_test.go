@@ -57,10 +57,10 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 
 func TestErrorsOfTheKernel(t *testing.T) {
 	i := newInterface(os.NewFile(math.MaxInt32, ""), "")
-	for errno, want := range map[unix.Errno]error{unix.EIO: errDown, unix.EBADFD: errGone, unix.EFAULT: errGone, unix.ENOBUFS: unix.ENOBUFS} {
+	for errno, want := range map[unix.Errno]error{unix.EIO: unix.EIO, unix.EBADFD: errGone, unix.EFAULT: errGone, unix.ENOBUFS: unix.ENOBUFS} {
 		err := i.wrapError("write", &os.PathError{Err: errno})
 		require.ErrorIs(t, err, want)
-		require.Equal(t, errno != unix.ENOBUFS, isFatal(err), errno)
+		require.Equal(t, want == errGone, isFatal(err), errno)
 	}
 	require.ErrorIs(t, i.wrapError("read", errors.New("not pollable")), errGone)
 	require.ErrorIs(t, i.Close(), unix.EBADF)

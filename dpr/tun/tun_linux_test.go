@@ -343,14 +343,15 @@ func TestDeletedInterfaceIsAnError(t *testing.T) {
 	})
 }
 
-func TestInterfaceDownIsAnError(t *testing.T) {
+// A network manager may set the interface down for a moment. An error would end the router.
+func TestAnInterfaceThatIsDownDropsPackets(t *testing.T) {
 	inNamespace(t, func() {
 		i, err := Open("")
 		require.NoError(t, err)
 		defer i.Close()
 		n, err := i.Write([]dpr.Packet{packet(udpDatagram(10), dpr.GSO{})})
 		require.Zero(t, n)
-		require.ErrorIs(t, err, errDown)
+		require.NoError(t, err)
 	})
 }
 
