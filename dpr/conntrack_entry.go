@@ -187,13 +187,11 @@ func (f udpFlow) clientIdle(now uint32) time.Duration {
 func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }
 func (f udpFlow) recordReply()   { f.SetFlags(flagLatePacket) }
 
-// recordFurtherRequest counts a client's datagram that is not its first. The second datagram sets flagSentTwice, and the
-// third flagSession.
-func (f udpFlow) recordFurtherRequest() {
-	if hasFlags(f.Entry, flagSentTwice) {
-		f.SetFlags(flagSession)
-	}
+// recordFurtherRequest notes a client's datagram that is not its first, and reports whether it is at least its third.
+func (f udpFlow) recordFurtherRequest() (isAtLeastThird bool) {
+	isAtLeastThird = hasFlags(f.Entry, flagSentTwice)
 	f.SetFlags(flagSentTwice)
+	return isAtLeastThird
 }
 
 func (f udpFlow) isSession() bool { return hasFlags(f.Entry, flagSession) }

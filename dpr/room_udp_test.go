@@ -117,6 +117,12 @@ func playUDPTraffic(h *udpHost, traffic udpTraffic, event interruption) {
 		}
 	}
 
+	// Only sessions count for the room that a standby needs.
+	require.Positive(h.t, h.router.UDPSessions())
+	if traffic.kind < session {
+		require.LessOrEqual(h.t, h.router.UDPSessions(), len(older)+len(later)+len(slow))
+	}
+
 	// A sync brings flows in no order, so their age gives them no right to room.
 	isOverfilled := traffic.overfillsRestart && event == restarts && !h.isOffloaded
 	if event != rebootAndSync && !isOverfilled {

@@ -16,30 +16,28 @@ import (
 // A standby needs room for a dead host's redirected flows beside its own. Only the owner knows how many it has, and only
 // the standby knows its room. So the owner reports the number, and the standby warns as it does of any table that fills.
 
-// A lastingCount counts, by protocol, the flows that a full table would not evict to make room for new ones.
-type lastingCount struct{ tcp, udp int }
+// A demand adds up the flows that need room in a table.
+type demand struct{ connections, udpFlows int }
 
-func (c *lastingCount) add(proto dpr.Proto, flows int) {
-	if proto == dpr.UDP {
-		c.udp += flows
-	} else {
-		c.tcp += flows
-	}
-}
+// entries returns how large a table the flows would fill. udpSessions is the number of all of this host's UDP sessions.
+// Any further UDP flows are lookups, which give way. A session takes two entries' worth, since the lasting UDP flows get
+// only half of the room that TCP leaves.
+func (d *demand) entries(udpSessions int) int { return d.connections + 2*min(d.udpFlows, udpSessions) }
 
-// total returns the sum. The UDP flows that were added include a name server's latest lookups. So they count only as far
-// as this host has lasting UDP flows at all.
-func (c *lastingCount) total(usage map[flowcount.Table]flowcount.Usage) int {
-	return c.tcp + min(c.udp, usage[flowcount.UDPFlows].Used)
-}
-
-// countRedirected adds the flows that this host has redirected to a peer. The table also has forged flows, and those that
-// have ended. The peer does not report those as connections, so its numbers are an upper bound.
-func (r *router) countRedirected(count *lastingCount, peer *reports.Member) {
+// countRedirected adds the flows that this host has redirected to a peer. The table also has forged connections, and those
+// that have ended. The peer does not report these, so its numbers are an upper bound. That does not hold for UDP, since a
+// report leaves out the sessions that are quiet.
+func (r *router) countRedirected(d *demand, peer *reports.Member) {
 	for _, s := range r.current.Load().Services {
-		if reported := frontends.FindService(peer, s.Name); reported != nil && reported.Conns > 0 {
-			open := max(r.engine.Control().OpenFlows(peer.ID, s.Name), 0)
-			count.add(s.Proto, min(open, int(reported.Conns)))
+		reported := frontends.FindService(peer, s.Name)
+		if reported == nil {
+			continue
+		}
+		open := max(r.engine.Control().OpenFlows(peer.ID, s.Name), 0)
+		if s.Proto == dpr.UDP {
+			d.udpFlows += open
+		} else {
+			d.connections += min(open, int(reported.Conns))
 		}
 	}
 }
@@ -61,14 +59,14 @@ func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	if standby == nil {
 		return reports.TakeoverFlows{}
 	}
-	var count lastingCount
+	var needed demand
 	for i := range members {
 		// The standby has entries for the flows that it serves already.
 		if peer := &members[i]; !peer.Local && peer.ID != standby.ID {
-			r.countRedirected(&count, peer)
+			r.countRedirected(&needed, peer)
 		}
 	}
-	flows := count.total(r.engine.Control().Usage())
+	flows := needed.entries(r.engine.Control().UDPSessions())
 	if flows == 0 {
 		return reports.TakeoverFlows{}
 	}
@@ -90,7 +88,8 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 		return
 	}
 
-	var own lastingCount
+	sessions := r.engine.Control().UDPSessions()
+	own := demand{udpFlows: sessions}
 	for i := range peers {
 		r.countRedirected(&own, peers[i].Member)
 	}
@@ -98,10 +97,12 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 	if !isOffloaded { // In user space, the flows that this host serves are in the same table.
 		table = usage[flowcount.Flows]
 		for _, s := range r.current.Load().Services {
-			own.add(s.Proto, int(r.engine.Control().ServingGauge(s.Name).Load()))
+			if s.Proto == dpr.TCP {
+				own.connections += int(r.engine.Control().ServingGauge(s.Name).Load())
+			}
 		}
 	}
-	usage[flowcount.AfterTakeover] = flowcount.Usage{Used: own.total(usage) + inherited, Limit: table.Limit}
+	usage[flowcount.AfterTakeover] = flowcount.Usage{Used: own.entries(sessions) + inherited, Limit: table.Limit}
 }
 
 // dropGivenBack frees the room of the flows at those addresses that this host had taken over, and no longer forwards. It
