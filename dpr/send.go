@@ -16,20 +16,20 @@ type sender struct{ *callState }
 // the Offload go back to this host's device.
 func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	to := s.view.peer(peer)
-	mtu := 0
-	if to != nil {
-		mtu = to.mtu
-		if j.route.relayed {
-			mtu = to.tunnelMTU
-		}
+	if to == nil {
+		s.deliverLocal(p, j.hdr)
+		return
 	}
+	mtu := to.mtu
+	if j.route.relayed {
+		mtu = to.tunnelMTU
+	}
+	takesTunnel := to.mode != L2 || j.route.relayed
 	// Every link must carry 1280 bytes of IPv6. On a narrower path only the uplink can do that, in fragments.
 	isTooLong := p.maxSegmentLen(j.hdr.PayloadLen) > mtu
 	needsUplink := j.hdr.Version == 6 && isTooLong
 	switch {
-	case to == nil:
-		s.deliverLocal(p, j.hdr)
-	case isTooLong && (to.mode != L2 || j.route.relayed) && staysWhole(p, j.hdr, j.service):
+	case isTooLong && takesTunnel && staysWhole(p, j.hdr, j.service):
 		s.forwardToPeer(p, j, to, MaxPacket)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
