@@ -5,6 +5,7 @@ package main
 import (
 	"bufio"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"net/netip"
@@ -54,6 +55,8 @@ const (
 	// waitLimit ends a test that hangs; no result depends on it.
 	waitLimit = time.Minute
 	poll      = 20 * time.Millisecond
+	// socketBuffer is the size of each TCP buffer on the test's hosts, in bytes.
+	socketBuffer = 32 << 10
 )
 
 // Two web servers share the requests that clients send to one of them. When one has stopped, the
@@ -114,8 +117,8 @@ func TestRollingDeploy(t *testing.T) {
 	}
 }
 
-// beginRedirectedRequest sends b a request through the entry host, except for the body. finish sends that, and requires
-// the response.
+// beginRedirectedRequest asks b for a response through the entry host, and reads only its head. The rest does not fit
+// into the sockets' buffers, so b's handler runs until finish has read it.
 func beginRedirectedRequest(t *testing.T, client, entry *lab.Host) (finish func()) {
 	t.Helper()
 	for deadline := time.Now().Add(waitLimit); ; time.Sleep(poll) {
@@ -125,23 +128,22 @@ func beginRedirectedRequest(t *testing.T, client, entry *lab.Host) (finish func(
 		t.Cleanup(func() { c.Close() }) // Open connections fill the entry host until it redirects some.
 		require.NoError(t, c.SetDeadline(time.Now().Add(waitLimit)))
 		responses := bufio.NewReader(c)
-		ask := func(request string) string {
-			_, err := io.WriteString(c, request)
+		ask := func(site string) *http.Response {
+			_, err := io.WriteString(c, "GET / HTTP/1.1\r\nHost: "+site+"\r\n\r\n")
 			require.NoError(t, err)
 			response, err := http.ReadResponse(responses, nil)
 			require.NoError(t, err)
+			return response
+		}
+		isFromB := func(response *http.Response) bool {
 			body, err := io.ReadAll(response.Body)
 			require.NoError(t, errors.Join(err, response.Body.Close()))
-			return string(body)
+			return strings.HasSuffix(string(body), "b answers\n")
 		}
-		const whole = "GET / HTTP/1.1\r\nHost: site\r\n\r\n"
-		if !strings.HasSuffix(ask(whole), "b answers\n") {
-			continue
+		if isFromB(ask("site")) {
+			long := ask(strings.Repeat("x", 8*socketBuffer)) // The response repeats the site's name.
+			return func() { require.True(t, isFromB(long)) }
 		}
-		// The server reads the second request as soon as it has answered the first.
-		ask(whole + "POST / HTTP/1.1\r\nHost: site\r\nContent-Length: 1\r\n\r\n")
-		get(t, client, entry, false) // That gives it some time.
-		return func() { require.Contains(t, ask("!"), "b answers") }
 	}
 }
 
@@ -153,6 +155,9 @@ func addHosts(t *testing.T) (client, a, b *lab.Host) {
 	add := func(name, addr string) *lab.Host {
 		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
 		require.NoError(t, err)
+		fixedSize := fmt.Sprintf("%[1]d %[1]d %[1]d", socketBuffer)
+		require.NoError(t, h.SetSysctl("net.ipv4.tcp_wmem", fixedSize))
+		require.NoError(t, h.SetSysctl("net.ipv4.tcp_rmem", fixedSize))
 		return h
 	}
 	client = add("client", "10.0.0.101/24")
