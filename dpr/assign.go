@@ -11,10 +11,12 @@ type assigner struct {
 	sender  sender
 }
 
-// assignFlow assigns a flow to a host, sends its packet there, and returns who serves it. If there is no room for
-// an entry, that is this host. If this host must not serve it, the flow is refused.
+// assignFlow assigns a flow to a host, sends its packet there, and returns who serves it. If there is no room for an
+// entry, this host serves the flow. But if this host is excluded from new flows (LocalExcluded), it refuses such a
+// flow, unless the flow is meant for this very host (isDirect). The result is ThisHost for a refused flow, too.
 //
-// former is the assignment that the flow leaves, or nil if it has none.
+// former is the assignment that the flow leaves, or nil if it has none. isRelayed says that the flow's replies are to
+// pass this host's engine.
 func (as *assigner) assignFlow(p *Packet, j *job, former *assignment, peer PeerID, isRelayed bool) PeerID {
 	if former != nil && former.entry != nil { // only an Offload replaces a flow in one step
 		as.unassignFlow(j, former)
@@ -59,8 +61,9 @@ func (as *assigner) unassignFlow(j *job, b *assignment) {
 	}
 }
 
-// reassignOpenFlow assigns a flow to another peer, with which its client has completed the handshake, and sends the client's
-// packet there.
+// reassignOpenFlow moves a flow from its assignment b to the peer with which its client has completed the handshake,
+// and sends the client's packet there. The flow's new entry in the table begins in an open state, and not as a
+// handshake.
 func (as *assigner) reassignOpenFlow(p *Packet, j *job, b *assignment, peer PeerID) {
 	as.assignFlow(p, j, b, peer, false)
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
@@ -78,8 +81,9 @@ func (as *assigner) sendByAssignment(p *Packet, j *job, b *assignment) {
 	as.sender.sendToHost(p, j, b.Peer)
 }
 
-// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. It does nothing if the flow's peer is
-// gone, or is known to be unable to send its replies that way.
+// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. It does nothing if this host
+// serves the flow, if the flow's peer is gone, or if that peer is known to be unable to send its replies through the
+// tunnel.
 func (as *assigner) setRelayed(j *job, b *assignment) {
 	if to := as.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
 		return
@@ -92,8 +96,9 @@ func (as *assigner) setRelayed(j *job, b *assignment) {
 	}
 }
 
-// superviseLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
-// An Offload does so already, since the flow was assigned as a relayed one.
+// superviseLocalFlow makes the remaining packets of a handshake with this host's stack pass the engine, in both
+// directions. It does nothing with an Offload, which shows the engine that handshake already, since the flow was
+// assigned as a relayed one.
 func (as *assigner) superviseLocalFlow(j *job) {
 	entry := j.shard.Lookup(j.key, *j.hash)
 	if entry == nil || !as.engine.hasInnerTuple(ThisHost) {
@@ -112,8 +117,9 @@ func (as *assigner) superviseLocalFlow(j *job) {
 	}
 }
 
-// endSupervision leaves a flow that this host serves to the kernel once its handshake is over, so that it does not depend
-// on the router. A flow to a peer stays relayed, since its direct replies may not get through.
+// endSupervision stops watching a flow whose handshake is over. If this host serves the flow, its packets no longer
+// have to pass the engine for that purpose, so that the connection does not depend on the router. A flow to a peer is
+// left unchanged: it stays relayed, since its direct replies may not get through.
 func (as *assigner) endSupervision(j *job, b *assignment) {
 	if b.Peer != ThisHost {
 		return
@@ -135,6 +141,7 @@ func (as *assigner) endSupervision(j *job, b *assignment) {
 }
 
 // findReply returns the sequence number of the SYN-ACK with which this host's stack has replied to an offloaded flow.
+// hasReplied is false if the stack has sent no SYN-ACK.
 func (as *assigner) findReply(j *job, b *assignment) (isn uint32, hasReplied bool) {
 	j.await(func() { isn, hasReplied = as.engine.cfg.Offload.FindReply(&b.FlowRecord) })
 	return isn, hasReplied

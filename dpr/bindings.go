@@ -27,8 +27,9 @@ type bindingTable struct {
 
 // The classes of bindings.
 const (
-	// classUnproven has the bindings that only a SYN has made, which may be forged. They keep a new client's connections
-	// together until its host has seen a handshake. No peer hears of them, and they give way when the table is full.
+	// classUnproven has the bindings that only a SYN has made, which may be forged. They keep a new client's
+	// connections together until its host has seen a handshake. They are not sent to peers, and are evicted when the
+	// table is full.
 	classUnproven flowtable.Class = iota
 	// classHeard has the bindings that this host has received from a peer or from its file, and need not send to its peers.
 	classHeard
@@ -75,7 +76,8 @@ func (t *bindingTable) all() iter.Seq[flowtable.Entry] {
 // forged.
 const maxNewUDPClients = 1000
 
-// An admission is a service's state for admission control: what it remembers of the clients that it could not bind.
+// An admission is a service's state for admission control of bindings: the rate limit for new UDP clients, and the last
+// time that a client was denied a binding.
 type admission struct {
 	udpClients limiter
 	fullAt     atomic.Int64 // when a client last got no binding, since the engine's epoch; 0 for never
@@ -83,8 +85,8 @@ type admission struct {
 
 func (s *serviceState) markFull(now time.Duration) { s.admission.fullAt.Store(max(int64(now), 1)) }
 
-// wasFull reports whether the service has lately had no room for a client's binding. Such a client may still have a
-// session, and expects to stay on its host.
+// wasFull reports whether the service has denied a client a binding within twice the persistence, for lack of room or
+// by the rate limit for UDP. Such a client may still have a session, and expects to stay on its host.
 func (s *serviceState) wasFull(persistence, now time.Duration) bool {
 	at := time.Duration(s.admission.fullAt.Load())
 	return at != 0 && now-at < 2*persistence // its connections may have lasted a while
@@ -93,8 +95,9 @@ func (s *serviceState) wasFull(persistence, now time.Duration) bool {
 // nat64Prefixes are the well-known prefixes into which translators put IPv4 clients (RFC 6052, RFC 8215).
 var nat64Prefixes = [...]netip.Prefix{netip.MustParsePrefix("64:ff9b::/96"), netip.MustParsePrefix("64:ff9b:1::/48")}
 
-// identifyClient returns the part of an address by which a client is known. For IPv6 that is its /64, in which it keeps
-// taking new temporary addresses (RFC 8981). But the /64s of the cluster's hosts and of translators have many clients.
+// identifyClient returns the part of an address by which a client is known. For IPv4 that is the whole address. For
+// IPv6 it is the /64, in which a client keeps taking new temporary addresses (RFC 8981). But the whole address counts
+// in the /64s of the cluster's hosts and in the NAT64 prefixes, since many clients share those.
 func (v *view) identifyClient(addr [2]uint64) [2]uint64 {
 	upper := addr[0]
 	if upper == 0 { // IPv4
@@ -108,7 +111,8 @@ func (v *view) identifyClient(addr [2]uint64) [2]uint64 {
 	return [2]uint64{upper, 0}
 }
 
-// bindingKey returns the key of the binding of a flow's client.
+// bindingKey returns the key of the binding of a flow's client. If the flow's service uses the bindings of another
+// service (BindingsOf), the key names that other service.
 func (v *view) bindingKey(flow *flowtable.Key) flowtable.Key {
 	key := flowtable.Key{Client: v.identifyClient(flow.Client), Service: flow.Service}
 	if twin := v.states[flow.Service].currentBalancer().twin; twin != nil {
@@ -117,7 +121,8 @@ func (v *view) bindingKey(flow *flowtable.Key) flowtable.Key {
 	return key
 }
 
-// A bindingSlot is the place of one client's binding, which is locked.
+// A bindingSlot gives access to one client's binding, which may not exist yet. The slot holds the lock of the binding's
+// shard until Unlock is called.
 type bindingSlot struct {
 	*flowtable.Shard
 	binding // its entry is nil if there is none
@@ -152,8 +157,8 @@ func (pl placer) lockBinding(j *job) bindingSlot {
 	return pl.engine.lockBinding(pl.view, pl.view.bindingKey(j.key), pl.now)
 }
 
-// isOver reports whether a binding has expired: it has been unused for its whole lifetime, or its service no longer binds
-// clients. b is the balancer of that service.
+// isOver reports whether a binding has expired: it has been unused for its whole lifetime, or its service no longer
+// binds clients. b is the balancer of that service. An unproven binding lives for at most unprovenTime.
 func (t binding) isOver(b *balancer, now time.Duration) bool {
 	if !b.bindsClients() {
 		return true
@@ -165,14 +170,15 @@ func (t binding) isOver(b *balancer, now time.Duration) bool {
 	return t.idleTime(now) >= lifetime
 }
 
-// isTooFarAhead reports whether a binding's time of last use lies further in the future than its service's persistence
-// allows. That happens if the persistence was shortened after a renewal. The copies that a new router has fetched would
-// then expire before the next renewal is due.
+// isTooFarAhead reports whether a binding's time of last use lies further in the future than a renewal would now set it
+// (choice.RenewalLead). That happens if the persistence was shortened after a renewal. Unless the time is corrected,
+// the copies that a new router has fetched would expire before the next renewal is due.
 func (t binding) isTooFarAhead(b *balancer, now time.Duration) bool {
 	return -t.idleTime(now) > choice.RenewalLead(b.BindingTime())
 }
 
-// add makes an unproven binding, which has no host yet, unless the slot has one. It reports whether there was room.
+// add gives an empty slot an unproven binding, which has no host yet. It leaves an existing binding alone. It returns
+// false only if the slot is still empty, because the table has no room.
 func (s *bindingSlot) add() bool {
 	if s.entry != nil {
 		return true
@@ -196,7 +202,9 @@ func (v *view) hasPersistentUDP() bool {
 	})
 }
 
-// admitsUDPClient reports whether a new client of a UDP service may get a binding now, and counts it if so.
+// admitsUDPClient reports whether a new client of a UDP service may get a binding now. With persistence, the table must
+// have fewer bindings than roomForUDP, and the service must be within its rate of maxNewUDPClients, against which an
+// admitted client is counted. Without persistence all clients are admitted, since their bindings are not sent to peers.
 func (s *bindingSlot) admitsUDPClient(of *service) bool {
 	if !s.balancer.isPersistent() { // no peer hears of it
 		return true
@@ -215,7 +223,9 @@ func (s *bindingSlot) setClass(class flowtable.Class) {
 	s.Move(s.entry, class, s.engine.bindings.round.Load())
 }
 
-// bind binds the client to a host for the whole cluster. The slot must have a binding.
+// bind binds the client to a host, given by its choice.Candidate.Hash. The binding becomes proven, gets a new version,
+// and is marked to be sent to the peers. If the client already has a proven binding to that host, bind only renews it.
+// The slot must have a binding.
 func (s *bindingSlot) bind(host uint32) {
 	if s.isProven() && s.host() == host {
 		s.renew(s.now)
@@ -226,7 +236,9 @@ func (s *bindingSlot) bind(host uint32) {
 	s.setClass(classChanged)
 }
 
-// nextVersion returns the version for a binding that this host makes or moves now; see choice.Binding.
+// nextVersion returns the version for a binding that this host makes or moves now: the Unix time in seconds, but at
+// least one more than the present version. While this host lacks its peers' bindings, a new binding gets the version 0,
+// which loses against theirs.
 func (s *bindingSlot) nextVersion() uint32 {
 	if !s.isProven() && s.balancer.LacksBindings {
 		return 0
@@ -235,9 +247,10 @@ func (s *bindingSlot) nextVersion() uint32 {
 	return uint32(min(max(seconds, int64(s.version())+1), math.MaxUint32))
 }
 
-// renew records that the client of a proven binding had a flow at the time used. Unless the binding's time of last use is
-// still far enough ahead, renew sets it into the future, and marks the binding to be sent to the peers. So the peers need
-// to hear of only a few of its uses.
+// renew records that the client of a proven binding had a flow at the time used. It sets the binding's time of last use
+// ahead of that time, by choice.RenewalLead, and marks the binding to be sent to the peers. It does nothing if an
+// earlier renewal still covers the time until the next one can reach the peers. So the peers need to hear of only a few
+// uses.
 func (s *bindingSlot) renew(used time.Duration) {
 	bindingTime := s.balancer.BindingTime()
 	isCovered := s.idleTime(used+choice.ListingInterval(bindingTime)+choice.BindingPeriod) <= 0
@@ -247,8 +260,10 @@ func (s *bindingSlot) renew(used time.Duration) {
 	}
 }
 
-// merge merges another host's copy of the binding into this host's. The host of the higher version wins, and so does the
-// later time of use, so the order in which copies come does not matter. It returns false if the table has no room.
+// merge merges another host's copy of the binding into this host's. The copy with the higher version decides the
+// client's host, and rank breaks a tie. The later time of use is kept, whichever copy has it. So the order in which
+// copies come does not matter. If the other copy loses, or moves the client to this host, the binding is marked to be
+// sent to the peers. merge returns false if the table has no room.
 func (s *bindingSlot) merge(other *choice.Binding) (hasRoom bool) {
 	if !s.add() {
 		return false
@@ -283,9 +298,10 @@ func (s *bindingSlot) rank(host uint32) uint64 {
 	return rendezvous.Score(rendezvous.Score(s.key.Client[0], s.key.Client[1]), uint64(host))
 }
 
-// proveClient records that the client of a flow has completed a handshake with this host's server. It renews
-// the client's binding, or else binds the client to this host. It moves nobody, since the kernel may have taken the
-// connection without a router.
+// proveClient records that the client of a flow has completed a handshake with this host's server. If the client has a
+// proven binding, that is renewed, even if it names another host: the kernel may have taken the connection without a
+// router, which must not move the client. Otherwise the client is bound to this host, if this host may keep clients and
+// the table has room. proveClient does nothing for a direct client, or for a service without persistence.
 func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
 	b := v.balancerOf(flow.Service)
 	if !b.isPersistent() || v.isDirectClient(b, flow.Client) {

@@ -13,7 +13,8 @@ import (
 
 // This file has what the node does with the bindings. It renews them, copies them between the hosts, and shows them.
 
-// findPersistentService returns a service that binds clients by its name, or nil.
+// findPersistentService returns the service with this name if it binds clients, for persistence or for QUIC. Otherwise
+// it returns nil.
 func (v *view) findPersistentService(name string) *service {
 	for _, s := range v.services {
 		if s != nil && s.Name == name && s.currentBalancer().bindsClients() {
@@ -23,9 +24,9 @@ func (v *view) findPersistentService(name string) *service {
 	return nil
 }
 
-// ProveClient records that a client has completed a handshake with this host's server. That renews the client's binding, or
-// else binds the client to this host. It is needed only for the flows of an Offload, since the engine sees the others
-// itself.
+// ProveClient records that a client has completed a handshake with this host's server. In a persistent service, that
+// renews the client's proven binding, or binds the client to this host if it has none. It is needed only for the flows
+// of an Offload, since the engine sees the handshakes of all other flows itself.
 func (e control) ProveClient(service string, client netip.Addr, now time.Time) {
 	v := e.view.Load()
 	if s := v.findPersistentService(service); s != nil {
@@ -33,9 +34,12 @@ func (e control) ProveClient(service string, client netip.Addr, now time.Time) {
 	}
 }
 
-// RenewBinding is called for each flow that still exists. It renews the binding of the flow's client or, if there is none,
-// binds the client to the flow's host. A flow can lack a binding if it began before the service bound clients, or if the
-// kernel has served it without the engine.
+// RenewBinding renews the binding of a flow's client or, if there is none, binds the client to the flow's host. The
+// node calls it for each flow that still exists. A TCP flow counts only if it is established and this host serves it. A
+// UDP flow counts only if it has been idle for less than a binding's lifetime. Direct clients get no binding.
+//
+// A flow can lack a binding if it began before the service bound clients, or if the kernel has served it without the
+// engine.
 func (e control) RenewBinding(f *FlowInfo, now time.Time) {
 	v := e.view.Load()
 	key, s := v.keyOf(f.Proto, f.FlowKey)
@@ -64,8 +68,9 @@ func (e control) RenewBinding(f *FlowInfo, now time.Time) {
 	}
 }
 
-// MergeBindings takes in bindings of a persistent service, from a peer or from a file. It leaves out those whose time
-// is over, and those for which there is no room.
+// MergeBindings merges bindings from a peer or from a file into those of a service. It leaves out those that have
+// expired, and those for which there is no room. It does nothing if the service binds no clients, or uses the bindings
+// of another service.
 func (e control) MergeBindings(service string, bindings iter.Seq[choice.Binding], now time.Time) {
 	v := e.view.Load()
 	s := v.findPersistentService(service)
@@ -86,7 +91,8 @@ func (e control) MergeBindings(service string, bindings iter.Seq[choice.Binding]
 	}
 }
 
-// Bindings iterates over the proven bindings with the names of their services, in no order. No lock is held meanwhile.
+// Bindings iterates over the proven bindings that have not expired, with the names of their services, in no order. No
+// lock is held while the loop's body runs.
 func (e control) Bindings(now time.Time) iter.Seq2[string, choice.Binding] {
 	return e.describeBindings(e.bindings.all(), now)
 }
@@ -105,8 +111,9 @@ func (e control) BindingPage(at uint64, limit int, now time.Time) (page iter.Seq
 // BindingUpdates takes such a value, and returns the changes that were made since.
 func (e control) NextBindingRound() uint32 { return e.bindings.round.Add(1) }
 
-// BindingUpdates is Bindings for those that this host has made, moved or renewed since a round began. Its cost does not
-// depend on the number of other bindings.
+// BindingUpdates is like Bindings, but has only the bindings that were marked to be sent to the peers since the given
+// round began; see NextBindingRound. Those are mainly the ones that this host has made, moved or renewed. Its cost does
+// not depend on the number of other bindings.
 func (e control) BindingUpdates(round uint32, now time.Time) iter.Seq2[string, choice.Binding] {
 	var entries []flowtable.Entry
 	if table := e.bindings.table.Load(); table != nil {
@@ -132,8 +139,9 @@ func (e *Engine) describeBindings(entries iter.Seq[flowtable.Entry], at time.Tim
 	}
 }
 
-// ExpireBindings frees the room of the bindings whose time is over. They have had no effect since then. It also fits the
-// other bindings to a persistence that has become shorter.
+// ExpireBindings deletes the expired bindings. That only frees their room, since an expired binding has no effect. If a
+// service's persistence has been shortened, it also moves back the times of last use that now lie too far in the
+// future.
 func (e control) ExpireBindings(at time.Time) {
 	now := e.clock(at)
 	var entry flowtable.Entry // outside of the loop, so that it is allocated once
@@ -148,8 +156,9 @@ func (e control) ExpireBindings(at time.Time) {
 	}
 }
 
-// FindBinding returns the host that the client of a flow is bound to. If that binding has expired, FindBinding deletes it
-// and finds nothing.
+// FindBinding returns the host that the client of a flow is bound to, even by an unproven binding. found is false if
+// the client has no binding, or its host is not among the service's candidates. If the binding has expired, FindBinding
+// deletes it and finds nothing.
 func (e control) FindBinding(proto Proto, tuple FlowKey, now time.Time) (host choice.Candidate, found bool) {
 	v := e.view.Load()
 	key, s := v.keyOf(proto, tuple)
@@ -167,7 +176,8 @@ func (e control) FindBinding(proto Proto, tuple FlowKey, now time.Time) (host ch
 	return host, false
 }
 
-// HasBindings reports whether any client is bound. It may take a while to notice that the last one no longer is.
+// HasBindings reports whether the table has any binding. Unproven bindings count, and so do expired ones that have not
+// been deleted yet.
 func (e control) HasBindings() bool {
 	table := e.bindings.table.Load()
 	return table != nil && table.Len() > 0

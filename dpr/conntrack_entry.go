@@ -16,7 +16,7 @@ import (
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
 //	udpFlow   serving host     tag of its QUIC ID        some bits for each udpField
 //	fragment  route.peer       -                         route.nat
-//	binding  hash of a host   the time of its last use  its version
+//	binding   hash of a host   the time of its last use  its version
 
 func stateOf(e *flowtable.Entry) flowstate.State { return flowstate.State(e.Class()) }
 
@@ -31,23 +31,25 @@ const (
 	// flow it is set together with flagSeqJumped, and says that the client has sent a FIN that could not be validated. The
 	// expected sequence number is then the one after that FIN, which takes effect once the server acknowledges it.
 	flagLatePacket
-	// flagSocketGone marks a flow that is closed because its serving host said that there is no
-	// such connection, not because the client ended it.
+	// flagSocketGone marks a closed flow whose socket is taken to be gone, so that no further query is needed. Either
+	// its serving host has said that there is no such connection, or its server has reset it, or both FINs were
+	// acknowledged. A client's reset does not set it.
 	flagSocketGone
 	// flagActive marks an unconfirmed flow that has had a packet since its last review. Packets do not restart the timer of
 	// such a flow, or the serving host would never be asked about a busy one. They set this flag instead.
 	flagActive
-	// flagSeqJumped marks a flow whose expected sequence number jumped by more than endWindow:
-	// either data was lost on the way here, or somebody forged some. A forger would know
-	// the flow's sequence number now, so a FIN or RST no longer counts, and the serving
-	// host says when the flow ends.
+	// flagSeqJumped marks a flow whose expected sequence number cannot be trusted, mostly because it has jumped by more
+	// than endWindow: either data was lost on the way here, or somebody forged some. A forger would know the flow's
+	// sequence number now, so the client's FIN or RST no longer counts, and the serving host says when the flow ends. A
+	// TCP flow from AddFlow has the flag, too, since its number is unknown.
 	flagSeqJumped
-	// flagTranslated marks a flow whose inner tuple differs from its outer one.
+	// flagTranslated marks a flow whose inner tuple, which the server sees, differs from its outer one, which the
+	// client sees. superviseLocalFlow also sets it during a handshake whose tuples are equal.
 	flagTranslated
 	// flagServerFIN marks a flow whose server has sent its FIN.
 	flagServerFIN
-	// flagRelayed marks a flow whose replies pass the entry host's engine, whatever the mode of its peer is. For a flow
-	// that was dialled here and stays here, that ends with the handshake.
+	// flagRelayed marks a flow whose replies pass the entry host's engine, whatever the forwarding mode of its peer is.
+	// If this host is both the entry host and the serving host, the flag is cleared when the handshake is over.
 	flagRelayed
 	// flagResetEarlier marks a flow to a peer whose client has reset an earlier connection on the same ports since its
 	// last SYN, or is about to.
@@ -58,7 +60,8 @@ const (
 	flagAwaitsData
 	// flagSentTwice marks a UDP flow whose client has sent a second datagram.
 	flagSentTwice
-	// flagSession marks a UDP flow whose client has sent a third datagram. Unlike the count for the load, it outlasts pauses.
+	// flagSession marks a UDP flow whose client has sent a third datagram. A pause does not clear the flag, although it
+	// restarts the count of datagrams that decides whether the flow is load.
 	flagSession
 )
 
@@ -89,8 +92,8 @@ const (
 	flagAckedByServer = flagActive
 )
 
-// clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
-// every SYN counts as a new one.
+// clientISN returns the sequence number of the client's latest SYN. After the server's FIN, the same word holds the
+// number that acknowledges that FIN, so that no SYN counts as a retransmission.
 func (f tcpFlow) clientISN() uint32 { return f.Word }
 
 // isRetransmission reports whether a SYN with this sequence number belongs to the same connection attempt as the last SYN.
@@ -115,14 +118,15 @@ func (f tcpFlow) recordServerFIN(ack uint32) {
 	f.Word = ack
 }
 
-// recordClientACK notes whether the client has acknowledged the server's FIN.
+// recordClientACK sets flagAckedByClient if a client's ACK number acknowledges the server's FIN.
 func (f tcpFlow) recordClientACK(ack uint32) {
 	if f.hasServerFIN() && ack == f.Word {
 		f.SetFlags(flagAckedByClient)
 	}
 }
 
-// recordServerACK notes whether the server has acknowledged the FIN that the client has sent.
+// recordServerACK sets flagAckedByServer if a server's ACK number acknowledges the client's FIN. It does nothing until
+// the server has sent its own FIN.
 func (f tcpFlow) recordServerACK(ack uint32) {
 	if f.hasServerFIN() && ack == f.Seq() {
 		f.SetFlags(flagAckedByServer)
@@ -196,9 +200,9 @@ func (f udpFlow) recordFurtherRequest() (isAtLeastThird bool) {
 
 func (f udpFlow) isSession() bool { return hasFlags(f.Entry, flagSession) }
 
-// isNewID reports whether a QUIC ID must be recorded, and if so remembers it as the flow's last ID. It must be if its hash
-// or the period (see idRenewal) differs from the last one, unless the flow has had maxNewIDs in this period. A new period
-// resets that count.
+// isNewID reports whether a QUIC ID must be recorded, and if so remembers it as the flow's last ID. An ID must be
+// recorded if its hash or the period (see idRenewal) differs from that of the last ID, unless the flow has had
+// maxNewIDs in this period. In a new period, isNewID resets that count.
 func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 	if uint8(f.Seq()) != period {
 		f.set(udpNewIDs, 0)
@@ -218,8 +222,8 @@ const flagAnsweredEarlier = flagSeqJumped
 // isUnreplied reports whether the server has never replied.
 func (f udpFlow) isUnreplied() bool { return !f.hasReply() && f.Flags()&flagAnsweredEarlier == 0 }
 
-// A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,
-// the entry's twin is route.tuple.
+// A fragment is the entry of a fragmented datagram. It stores the route of the first fragment, so that the later ones
+// can follow. If the datagram is translated, the entry's second key (Table.Twin) holds route.tuple.
 type fragment struct{ *flowtable.Entry }
 
 func fragmentEntry(r *route) flowtable.Start {
@@ -238,8 +242,9 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 	}
 }
 
-// A binding is an entry of the bindingTable, or nil. Its host is a choice.Candidate's Hash, and its flags are the
-// length of the client's QUIC IDs, or 0. Times are on the engine's clock.
+// A binding wraps an entry of the bindingTable, which is nil if the client has no binding. The entry names the host by
+// its choice.Candidate.Hash. The entry's flags hold the length of the client's QUIC IDs, or 0 if that is unknown. Times
+// are on the engine's clock.
 type binding struct{ entry *flowtable.Entry }
 
 // isProven reports whether the client has a binding, and that binding is valid on all hosts. One that only a SYN has made

@@ -8,9 +8,9 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
-// The entry host sees only what clients send, and a client's ACK proves nothing, since it may be forged. Nor does
-// it see a server's reset. So it queries the serving hosts, which have the sockets. This file has the one rule for
-// when it does, and for when a flow expires. The flow table and an Offload only supply the facts.
+// Flow expiry. The entry host queries the serving hosts about its flows, since only they have the sockets. The entry
+// host itself sees only what clients send, which may be forged, and misses a server's reset. This file has the one rule
+// for when a serving host is queried, and for when a flow expires. The flow table and an Offload only supply the facts.
 const (
 	// shortInterval is how often flows are reviewed whose connections are not confirmed yet. Most handshakes and many
 	// connections are over sooner, so those cost no query.
@@ -18,8 +18,8 @@ const (
 	// idleInterval is how long an open connection may be idle before its serving host is asked whether it still exists. So
 	// a connection whose end was not seen counts as load for only about that long.
 	idleInterval = 15 * time.Second
-	// closedInterval is when a peer is queried about a connection that its client has reset: the
-	// server may have ignored the reset (RFC 5961, section 3.2).
+	// closedInterval is how long after a flow has become Closed its serving host is queried about it. The server may
+	// have ignored the client's reset (RFC 5961, section 3.2).
 	closedInterval = 5 * time.Second
 	// The pauses between queries about a flow double, up to these lengths. An unconfirmed flow expires soon, and
 	// needs enough queries that lost responses do no harm.
@@ -29,7 +29,8 @@ const (
 	// unresponsiveAfter is how long queries to a peer may go without a response before the peer counts as
 	// unresponsive. It is many round trips, and less than the life of an unconfirmed flow.
 	unresponsiveAfter = 10 * time.Second
-	// A peer that owes a response is queried again after half of its silence, within these limits.
+	// A peer that owes a response is queried again after half of the time for which it has been silent, but no sooner
+	// than shortestRetry and no later than longestRetry.
 	shortestRetry = unresponsiveAfter / 2
 	longestRetry  = 30 * time.Second
 	// retriesPerTimeout is the least number of times that an unresponsive peer is queried within a flow's timeout.
@@ -53,8 +54,8 @@ const (
 // flowFacts are what is known of a flow when it is reviewed.
 type flowFacts struct {
 	state flowstate.State
-	// age is the time in that state, or 0 if the serving host is known to have confirmed it. idle is the time since the
-	// last packet, and round the time since the last review.
+	// age is how long the flow has been in its state, or 0 if the serving host is known to have confirmed the flow.
+	// idle is the time since the last packet, and round the time since the last review.
 	age, idle, round time.Duration
 	timeout          time.Duration
 	// presumedOpen says that the flow's connection is taken to exist at its serving host, which has confirmed it or may
@@ -67,12 +68,12 @@ type flowFacts struct {
 
 // serverFacts are what is known of the host that serves a flow.
 type serverFacts struct {
-	// canQuery says that it may be queried about this flow, and that a response would have an effect.
+	// canQuery says that the host may be queried about this flow, and that a response would have an effect.
 	canQuery bool
-	// silence is the time since the first query that it has not responded to, 0 if it owes no response.
+	// silence is the time since the oldest query that the host has not responded to, or 0 if it owes no response.
 	silence time.Duration
-	// sinceQuery is the time since the last query about any flow, and sinceRecovery that since it was last
-	// unresponsive.
+	// sinceQuery is the time since the host was last queried about any flow. sinceRecovery is the time since it last
+	// recovered from being unresponsive, or forever if it never has.
 	sinceQuery, sinceRecovery time.Duration
 }
 
@@ -80,8 +81,9 @@ func (s *serverFacts) isUnresponsive() bool { return s.silence >= unresponsiveAf
 
 // nextAction decides whether a flow is kept, queried about, expired, or taken for established. It changes nothing.
 //
-// A connection lives as long as its socket. So one that is presumed open times out only if its serving host has
-// been silent for as long as its client: until then that host would have said that it is gone.
+// A connection lives as long as its socket. So if a flow is presumed open and its serving host can be queried, an idle
+// client is not enough to expire it. That host must also have left the queries unanswered for the length of the
+// timeout, since it would otherwise have said if the socket were gone.
 func (f *flowFacts) nextAction() flowAction {
 	s := &f.server
 	var (
@@ -115,8 +117,9 @@ func (f *flowFacts) nextAction() flowAction {
 	return keepFlow
 }
 
-// isStaleHandshake reports whether a flow is over although its serving host still has a socket for it. A kernel keeps a
-// half-open socket a little longer than a minute, and the next query would come only after two.
+// isStaleHandshake reports whether a flow's socket is still half-open although the flow has been idle for the timeout
+// of a handshake. Such a flow counts as over. A kernel keeps a half-open socket a little longer than a minute, and the
+// next query would come only after two minutes.
 func (w *reviewSchedule) isStaleHandshake(socket flowstate.SocketState, idle time.Duration) bool {
 	return socket == flowstate.SocketOpening && idle >= max(w.timeout[flowstate.Embryonic], w.timeout[flowstate.Unconfirmed])
 }
@@ -130,8 +133,9 @@ func (f *flowFacts) retryPause() time.Duration {
 	return pause
 }
 
-// isDue reports whether the serving host is due for a regular query about the flow. It is if the flow's age or idle time
-// has passed one of the marks of hasPassedMark since the last review.
+// isDue reports whether the serving host is due for a regular query about the flow. It is if the flow's age has passed
+// a mark since the last review. The marks are spaced by exponential backoff; see hasPassedMark. For a flow that is
+// presumed open, the idle time has such marks, too.
 func (f *flowFacts) isDue() bool {
 	first := firstQuery(f.state)
 	if !f.presumedOpen {

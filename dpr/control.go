@@ -53,7 +53,8 @@ type options struct {
 	QueryPeers bool
 	// Offload forwards flows outside of the engine. Optional.
 	Offload Offload
-	// Steering brings packets to an engine without an Offload. Without it, all packets come.
+	// Steering selects the packets that the kernel shows to an engine without an Offload. If it is nil, such an engine
+	// must get all packets.
 	Steering Steering
 }
 
@@ -121,14 +122,16 @@ type flowRecord struct {
 	ResetEarlier bool
 	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
 	State flowstate.State
-	// Age is the time since the flow entered its state, to the second. A flow is as old as it is idle when it is installed.
+	// Age is the time since the flow entered its state, to the second. Install ignores it: a new flow's Age starts at
+	// its Idle.
 	Age time.Duration
 	// Idle is the time since its last packet, to the second.
 	Idle time.Duration
 	// Generation distinguishes the flow from later ones on the same ports.
 	Generation uint32
-	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
-	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
+	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until the handshake
+	// is complete, the engine sees the packets of both directions. For a flow that this host serves, Relayed says that
+	// the engine must see the client's ACK.
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
 	// UDP flow.
@@ -168,18 +171,18 @@ func (next flowCursor) All(yield func(FlowRecord) bool) {
 	}
 }
 
-// An offload forwards flows outside of the engine, as a program in the kernel does. The engine decides
-// about a flow once, and installs it. After that it sees only those of the flow's packets that are fragments or need a
-// reply from the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the
-// engine, and the next engine goes on with its flows.
+// An offload forwards flows outside of the engine, as a program in the kernel does. The engine decides about a flow
+// once, and installs it. After that the engine sees only the packets that need it, such as fragments, retransmitted
+// SYNs and packets with a new QUIC ID. The engine has no entries for offloaded flows. Only the Offload has, so it may
+// outlive the engine, and the next engine goes on with its flows.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Counters is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type offload interface {
-	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the
-	// device that it came from. If a flow with the same key exists, the new one goes to the same host: Install then
-	// changes f.Peer. known says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of
-	// room or of a path to the peer, it is served here.
+	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the device that it
+	// came from. If a flow with the same key exists, the new one goes to the same host: Install then changes f.Peer.
+	// known says whether the flow existed before. ok says whether the flow is offloaded now. It is false for lack of
+	// room or of a path to the peer.
 	//
 	// If the existing flow is f.Former, the new one replaces it in one step, and does not count as known. A packet that
 	// found no flow in between would go to this host's stack, which would reset the client.
@@ -196,9 +199,9 @@ type offload interface {
 	// SetReplyMode records whether an entry host wants all replies back through the tunnel. The Offload learns that from
 	// the packets that it unwraps, but the engine unwraps the long ones.
 	SetReplyMode(entryHost PeerID, byTunnel bool)
-	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose
-	// handshake is not complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
-	// If this host has begun the flow, and an incoming datagram would now be an answer, it sets State to UDPOutgoing.
+	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose handshake is not
+	// complete. For TCP, isn is the sequence number of the server's SYN-ACK. FindReply also sets f.Idle. If this host
+	// has begun a UDP flow, and an incoming datagram would now count as an answer, it sets f.State to UDPOutgoing.
 	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
 	// Flows begins to list the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
@@ -212,10 +215,14 @@ type offload interface {
 	Counters(host, service string) *flowcount.Counters
 }
 
-// A steering is a kernel that serves local flows without the engine, and so shows it only some packets:
-// those that may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the
-// others. The engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy. The engine also gets
-// the segments of unknown connections whose tuple is the inner one of a claimed flow.
+// A steering controls a kernel that serves local flows without the engine. That kernel shows the engine only these
+// packets:
+//
+//   - Packets that may open a flow.
+//   - All packets of the flows that the engine has claimed; see Claim.
+//   - Copies of the FINs and resets of unclaimed flows. The engine gives a copy the verdict ToEngine, since the
+//     original goes on. But a reset in reply to a SYN comes as the original.
+//   - The segments of an unknown connection whose tuple equals the inner tuple of a claimed flow.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Renew, KeepOutgoing and
 // Release are called under a lock and must not wait.
@@ -229,8 +236,8 @@ type steering interface {
 	Update(f FlowRecord)
 	// Renew records for the next engine that the timeout of a claimed UDP flow has begun anew.
 	Renew(outer FlowKey, state flowstate.State)
-	// KeepOutgoing leaves the answers in a UDP flow that this host has begun to the kernel, for as long as the host keeps
-	// sending. It fails if the kernel knows that a client has begun the flow.
+	// KeepOutgoing lets the answers in a UDP flow that this host has begun bypass the engine, for as long as the host
+	// keeps sending. It returns false if the kernel knows that a client has begun the flow.
 	KeepOutgoing(outer FlowKey) bool
 	// Release undoes Claim.
 	Release(f FlowRecord)

@@ -32,7 +32,8 @@ type readyQueue struct {
 	head   int              // the index of the oldest packet
 }
 
-// push adds a packet, whose bytes fill appends to an empty slice. It fails if the queue is full.
+// push adds a packet to the queue. It calls fill with an empty buffer, to which fill must append the packet's bytes. It
+// returns false if the queue is full.
 func (q *readyQueue) push(d deferredPacket, fill func([]byte) []byte) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -49,7 +50,8 @@ func (q *readyQueue) push(d deferredPacket, fill func([]byte) []byte) bool {
 	return true
 }
 
-// pop copies the oldest packet into p, and its route into r. It fails if there is none.
+// pop removes the oldest packet from the queue, and copies it into p, and its route into r. It returns false if the
+// queue is empty.
 func (q *readyQueue) pop(p *Packet, r *route) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -67,10 +69,11 @@ func (q *readyQueue) pop(p *Packet, r *route) bool {
 	return true
 }
 
-// Only the first fragment of a datagram has ports, so those that overtake it must wait. Nothing tells them from a
-// stranger's fragments, whose first one never comes. So they wait in rings, which a secret hash of the client's address
-// chooses, as in stochastic fair queueing (McKenney, 1990), and a new fragment displaces the oldest one of its ring. A
-// displaced fragment is not lost: it goes to this host's kernel, for which its datagram may be.
+// Fragment reordering. Only the first fragment of a datagram has ports, so fragments that overtake it must wait. They
+// look the same as an attacker's fragments, whose first one never comes. So they wait in rings, which a secret hash of
+// the client's address chooses, as in stochastic fair queueing (McKenney, 1990). A new fragment displaces the oldest
+// one of its ring. The displaced fragment goes to this host's kernel, for which its datagram may be, or is dropped if a
+// peer has sent it.
 const (
 	heldRings = 64
 	// heldRingLen is how many waiting fragments one ring stores. That is more than the longest datagram has on an Ethernet.
@@ -101,7 +104,8 @@ func (c *callState) heldRingOf(key *flowtable.Key) uint64 {
 	return c.engine.table.Hash(&flowtable.Key{Client: key.Client}) >> 32 % heldRings
 }
 
-// holdFragment keeps a copy of a fragment until its first one comes.
+// holdFragment keeps a copy of a fragment until its datagram's first fragment comes, for at most holdTime, and gives
+// the original the verdict ToEngine. The copy may displace the oldest fragment of its ring.
 func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
 	held := &c.engine.held
 	held.mu.Lock()
@@ -158,8 +162,8 @@ func (c *callState) expireFragments() {
 	}
 }
 
-// freeFragment makes a held fragment ready to go along a route. Without a route it goes back to the kernel, or is
-// dropped if a peer has sent it.
+// freeFragment empties the slot of a held fragment, and queues the fragment to be sent along the route r. If r is nil,
+// the fragment goes back to the kernel, or is dropped if a peer has sent it. It is also dropped if the queue is full.
 func (c *callState) freeFragment(f *heldFragment, r *route) {
 	d := deferredPacket{from: f.from, verdict: untouched}
 	if r != nil {

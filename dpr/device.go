@@ -60,9 +60,9 @@ type PeerSetter interface {
 // [Router] looks for the method, so a wrapper of such a device must pass it on.
 type FailOpener interface {
 	// FailOpen keeps new flows away from Read for at least half a second. The Router calls it four times a second while
-	// it cannot keep up. That begins when packets have been waiting at the Stack for a second on end, and lasts for two
-	// seconds after they last have. Only then does the Router learn whether the overload is over. FailOpen must neither
-	// block nor call the engine.
+	// it cannot keep up. The calls begin when packets have been waiting at the Stack for a second on end, and end two
+	// seconds after packets last had to wait. Only then does the Router learn whether the overload is over. FailOpen
+	// must neither block nor call the engine.
 	FailOpen()
 }
 
@@ -122,8 +122,8 @@ func (d *readWriter) Write(pkts []Packet) (sent int, err error) {
 	return sent, nil
 }
 
-// prepareOffloads returns what is left to do for a packet. Segments derive their checksums from a partial one, so it
-// gives one to a GSO packet that has none.
+// prepareOffloads returns the segmentation and checksum work that is still to be done for a packet. If a GSO packet has
+// no partial checksum, it writes one into the packet's bytes, since the segments derive their checksums from it.
 func prepareOffloads(p *Packet) gso.Offloads {
 	g := p.GSO
 	left := gso.Offloads{Type: gso.Type(g.Type), NeedsCsum: g.NeedsCsum, CsumStart: g.CsumStart, CsumOffset: g.CsumOffset, Size: g.Size}
@@ -171,7 +171,7 @@ func (d *readWriter) Close() error {
 	return d.rw.Close()
 }
 
-// closedError turns any error from a closed device into os.ErrClosed.
+// closedError returns err, wrapped so that it matches os.ErrClosed if the device has been closed.
 func closedError(closed *atomic.Bool, err error) error {
 	if closed.Load() && !errors.Is(err, os.ErrClosed) {
 		return fmt.Errorf("%w (%w)", os.ErrClosed, err)

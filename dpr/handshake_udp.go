@@ -7,9 +7,10 @@ import "github.com/carom-dpr/carom/internal/flow/flowtable"
 // serve the flow, the entry host drops the error and forgets the flow. No datagram is saved: the client repeats it, and
 // the flow is then placed like a SYN that was refused.
 
-// onPortUnreachable handles a "port unreachable" with which a peer has refused a new UDP flow. If another host can serve
-// the flow, it records the refusal and forgets the flow. It reports whether the caller must drop the error, so that the
-// client does not see it.
+// onPortUnreachable handles a "port unreachable" with which a peer has refused a new UDP flow. If another host can
+// serve the flow, it records the refusal, forgets the flow, and returns true: the caller must drop the error, so that
+// the client does not see it. It also returns true if no peer has the flow any more. A QUIC service that shares the
+// bindings of a TCP service keeps its flow, and its client gets the error.
 func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	j := r.describeRequest(UDP, key)
 	if j.service == nil || j.service.index != key.Service { // A peer has marked an error about TCP.

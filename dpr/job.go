@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A callState is what all stages share during one call of Process.
+// A callState is what all stages share during one call of Process or TakeDeferred.
 type callState struct {
 	engine *Engine
 	view   *view
@@ -28,7 +28,7 @@ type callState struct {
 
 // A job holds what the engine has found out about one packet, while the passes of batch.run work on it.
 type job struct {
-	key     *flowtable.Key // of a parsed packet, like hash and service
+	key     *flowtable.Key // key, hash and service are valid once the packet is parsed
 	hash    *uint64
 	service *service // nil: the packet may be related to a flow, or already has its verdict
 	hdr     *header.Packet
@@ -63,8 +63,8 @@ type assignment struct {
 	entry *flowtable.Entry // nil if the flow is offloaded or unknown
 }
 
-// findAssignment returns the assignment of a client's packet, whose entry may be nil. Unknown flows are this host's, and
-// closed. The result is valid until the next call.
+// findAssignment returns the assignment of a packet's flow, from the Offload or else from entry, which may be nil. For
+// an unknown flow it returns ThisHost and the state Closed. The result is valid until the next call.
 func (c *callState) findAssignment(j *job, entry *flowtable.Entry) *assignment {
 	b := &c.lastAssignment
 	b.FlowRecord = flowRecordOf(j)
@@ -100,8 +100,9 @@ func flowRecordOf(j *job) FlowRecord {
 	}
 }
 
-// isDirect reports whether a flow is meant for this host, so that no other host may serve it. Either its client means
-// this host, or the owner of its frontend may have redirected the flow here.
+// isDirect reports whether a flow is meant for this host, so that no other host may serve it. That is so for a direct
+// client (see isDirectClient), unless it has dialled a frontend that this host has taken over. It is also so for all
+// flows at a frontend whose takeover has just ended, since the owner may have redirected them here.
 func (c *callState) isDirect(j *job) bool {
 	frontend := c.view.addrs[j.key.Addr]
 	if slices.Contains(c.balancer.HandedBack, frontend) {
@@ -116,7 +117,8 @@ func (c *callState) isDirectClient(j *job) bool {
 	return c.view.isDirectClient(c.balancer, j.key.Client)
 }
 
-// isDirectClient is callState.isDirectClient for a client of the service that has a balancer.
+// isDirectClient reports whether a client is direct for the service whose balancer is b: the service lists it, or it is
+// a peer and the service treats peers as direct.
 func (v *view) isDirectClient(b *balancer, client [2]uint64) bool {
 	addr := bytes16(client)
 	isFromPeer := b.PeersAreDirect && v.isPeerAddr(&addr)

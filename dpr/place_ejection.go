@@ -53,8 +53,9 @@ func (pl placer) ejectionOf(j *job, peer PeerID) choice.EjectionKind {
 	return choice.NotEjected
 }
 
-// placeTrial returns the ejected peer that a new flow is to try, if it is that flow's turn. Trials are a share of the
-// flows, which an attacker cannot use up as it could use up trials at fixed times.
+// placeTrial returns a placement at an ejected peer if it is this new flow's turn to try one, and otherwise false. A
+// fixed share of the flows are trials. If trials were made at fixed times instead, an attacker's flows could use them
+// all up.
 func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 	c := pl.balancer
 	if !needsTrials(c.Constraints) {
@@ -73,7 +74,7 @@ func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
 		// This trial is not supervised, since relayed replies may get through although the peer's direct replies do not.
 		canTry := func(ejection *choice.Ejection, peer PeerID) bool {
 			if ejection.Kind == choice.NoCompletion {
-				return !pl.mayBeBridgedClient(j, peer) // a guest's handshake would be relayed
+				return !pl.mayBeBridgedClient(j, peer) // a bridged client's replies would be relayed
 			}
 			return ejection.Kind == choice.ServerFails
 		}
@@ -106,10 +107,11 @@ func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
 	return pl.findEjected(j, *j.hash, func(_ *choice.Ejection, peer PeerID) bool { return !slices.Contains(tried, peer) })
 }
 
-// needsTrials reports whether some flows of a service are to try ejected paths.
+// needsTrials reports whether some flows of a service are to try ejected paths. They are if a path is ejected for
+// another reason than packet loss, unless NoTrials is set or the service binds clients.
 //
-// A persistent service makes no trials. A trial would either bind its client to a host that is likely to fail, or else
-// lose the client's session if it succeeds. The clients that are bound to the peer go on testing it.
+// With bindings, a trial would either bind its client to a host that is likely to fail, or else lose the client's
+// session if it succeeds. The clients that are bound to the peer go on testing it.
 func needsTrials(c *choice.Constraints) bool {
 	if c.NoTrials || c.BindingTime() > 0 {
 		return false
@@ -118,10 +120,10 @@ func needsTrials(c *choice.Constraints) bool {
 	return slices.ContainsFunc(c.Ejections, getsTrials)
 }
 
-// shouldDivert reports whether this host is to serve a new connection itself, because the path to the policy's choice is in
-// doubt. Each call for such a path takes a turn, and a true result blocks further diversions for divertInterval. At most
-// one of each two SYNs is diverted, so that a path which works can prove it. Chance decides which, or real and forged SYNs
-// that come in a rhythm would end in different groups.
+// shouldDivert reports whether this host is to serve a new TCP connection itself, because the path to the policy's
+// choice is in doubt. This host must be eligible. The SYNs for such paths are counted in pairs, and at most one of each
+// pair is diverted, so that a path which works can prove it. Chance decides which, or real and forged SYNs that come in
+// a rhythm would end in different groups. A true result blocks the service's further diversions for divertInterval.
 func (pl placer) shouldDivert(j *job, peer PeerID) bool {
 	if !isSYN(j.hdr) || pl.ejectionOf(j, peer) != choice.InDoubt {
 		return false

@@ -15,7 +15,8 @@ import (
 // A short header does not say how long its ID is (RFC 8999, section 5.2), and some servers begin all IDs alike. So the
 // length is taken from the flow's last long header.
 //
-// IDs only place new flows, so a forged ID moves no live flow. An ID keeps its first host, and none is evicted.
+// IDs only place new flows, so a forged ID moves no live flow. An ID keeps the first host that was recorded for it
+// until it expires, and is never evicted.
 
 const (
 	// IDs of other lengths are not recorded: shorter ones collide, and RFC 9000 allows no longer ones.
@@ -29,8 +30,9 @@ const (
 	flagAmbiguous = 1
 )
 
-// parseQUIC returns what follows the first byte of a short header. For a long header it returns the length of the
-// destination ID instead, but at least 1, since 0 stands for an unknown length.
+// parseQUIC parses the QUIC header of a datagram. For a short header it returns the bytes after the first one, which
+// begin with the connection ID, and 0. For a long header it returns nil and the length of the destination ID, but at
+// least 1, since 0 stands for an unknown length. For a datagram that is too short it returns nil and 0.
 func parseQUIC(p *Packet, j *job) (short []byte, idLen uint8) {
 	const (
 		longForm     = 0x80 // a bit of the first byte
@@ -47,7 +49,8 @@ func parseQUIC(p *Packet, j *job) (short []byte, idLen uint8) {
 	}
 }
 
-// idKey returns the key of the ID in a short header. Of an ID with an unknown length it takes the beginning.
+// idKey returns the key of the ID in a short header, for the table of QUIC IDs. If idLen is 0, which means unknown, it
+// takes the first minIDLen bytes. It fails if idLen is out of range, or if the header is shorter than that.
 func idKey(j *job, short []byte, idLen uint8) (key flowtable.Key, ok bool) {
 	if idLen == 0 {
 		idLen = minIDLen
@@ -64,7 +67,8 @@ func idKey(j *job, short []byte, idLen uint8) (key flowtable.Key, ok bool) {
 	return key, true
 }
 
-// trackQUIC follows the IDs of a flow in the table, as quic.h does for an offloaded one.
+// trackQUIC notes the ID length from a long header of a flow in the flow table, and records the ID from a short header
+// if that is new or due for renewal. quic.h does the same for an offloaded flow.
 func (pl placer) trackQUIC(p *Packet, j *job, flow udpFlow) {
 	short, idLen := parseQUIC(p, j)
 	if idLen != 0 {
@@ -84,7 +88,9 @@ func (pl placer) trackQUIC(p *Packet, j *job, flow udpFlow) {
 	}
 }
 
-// recordID records the host for the ID in a packet, if that has a short header and there is room.
+// recordID records the host for the ID in a packet, if the packet has a short header and there is room. An ID that is
+// recorded for another host keeps that host, and becomes ambiguous. recordID also updates the client's binding by
+// noteQUICHandshake. It reports whether the ID was unknown, even if there was no room for it.
 func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnknown bool) {
 	short, _ := parseQUIC(p, j)
 	key, ok := idKey(j, short, idLen)
@@ -110,8 +116,9 @@ func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkno
 	return false
 }
 
-// noteQUICHandshake updates the binding of a client that has sent a short header, which follows the handshake. If the
-// service has a twin, only this moves the client to its substitute.
+// noteQUICHandshake is called when a client has sent a short header, which shows that its QUIC handshake is over. It
+// stores the ID's length in the client's binding, if there is one. If the service has a twin, it also moves the binding
+// to peer, provided that the bound host neither keeps its TCP clients nor is awaited.
 func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
 	slot := pl.lockBinding(j)
 	defer slot.Unlock()
@@ -128,8 +135,9 @@ func (pl placer) noteQUICHandshake(j *job, peer PeerID, idLen uint8) {
 	}
 }
 
-// followQUIC returns the host of the QUIC connection that a new flow continues, even if that host drains. It also sets the
-// job's idLen, and binds the client's address to that host if the address has no binding yet.
+// followQUIC returns the host of the QUIC connection that a new flow continues, even if that host drains. It finds the
+// host by the connection ID, or else by the client's binding. A packet with a long header continues nothing. followQUIC
+// also sets the job's idLen, and binds the client's address to the host if the address has no binding yet.
 func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	short, idLen := parseQUIC(p, j)
 	j.idLen = idLen
@@ -201,7 +209,8 @@ func (pl placer) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbig
 	return host, idLen, isAmbiguous
 }
 
-// canContinue reports whether a host can go on with a connection that it has.
+// canContinue reports whether a host can go on with a QUIC connection that it has. It can unless it is failing, is
+// gone, or is a peer that has the client's address.
 func (pl placer) canContinue(j *job, host PeerID) bool {
 	if j.service.isFailing(pl.view, host) {
 		return false

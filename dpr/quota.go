@@ -7,8 +7,10 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// grantLocalQuota lets the Offload leave connections to this host without the engine: as many as the policy is sure
-// about, if SetSocketCounts counts them. The connection that was just left here is not counted yet.
+// grantLocalQuota lets the Offload leave the next connections to this host without the engine: as many as the policy is
+// sure to keep here, less one for the connection that was just left here, which the policy has not counted yet. It does
+// nothing if SetSocketCounts does not count the service's connections, if the engine must see each SYN, or if the
+// picker is no lb.QuotaPicker.
 func (s *serviceState) grantLocalQuota() {
 	c := s.balancer.Load()
 	if c == nil || s.load.sockets.Load() == nil || needsAllSYNs(c.Constraints) {

@@ -145,7 +145,8 @@ func (r routerDevices) pathTo(peer PeerID) path {
 	return path{mode: NoPath}
 }
 
-// setPeers passes the peers on to the devices that need them.
+// setPeers passes the peers on to each device that is a PeerSetter. If the Router has no device for some peer's mode,
+// setPeers returns an error and tells no device.
 func (r routerDevices) setPeers(peers []Peer) (err error) {
 	for _, p := range peers {
 		if r.out[outputOf(&Packet{Verdict: ToPeer, Mode: p.Mode})] == nil {
@@ -178,8 +179,9 @@ const (
 	// longBatch is the length of a batch after which more packets are likely to wait. It is less than maxBatch,
 	// since a device may filter some out.
 	longBatch = maxBatch * 3 / 4
-	// maxBacklog is how long a device may go without being drained. A storm of returning clients needs balancing most,
-	// and their wait does little harm until they retransmit their SYNs.
+	// maxBacklog is how long a device may go without being drained before its loop counts as behind. It is generous,
+	// since a storm of returning clients needs balancing most, and their wait does little harm until they retransmit
+	// their SYNs.
 	maxBacklog = time.Second
 	// A backlog within floodMemory of the last one is taken for the same flood, and may last only maxFloodBacklog.
 	floodMemory     = 5 * time.Second
@@ -188,7 +190,8 @@ const (
 	failOpenTime = 2 * time.Second
 )
 
-// recordBatch records that a batch of n packets was read.
+// recordBatch records that a batch of n packets was read. It sets backlogged if all batches have had at least longBatch
+// packets for as long as backlogLimit allows.
 func (p *loopProgress) recordBatch(n int, now time.Time) {
 	switch {
 	case n < longBatch:
@@ -315,7 +318,8 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	}
 }
 
-// sendWhenDue sends the SYNs and fragments whose time comes while no packet does, until ctx is done or a device fails.
+// sendWhenDue sends the engine's deferred SYNs and fragments when they are due, even if no packet arrives to wake a
+// read loop. It runs until ctx is done or a device fails.
 func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 	const batch = 4
 	pkts := NewPackets(batch, MaxPacket)
@@ -342,7 +346,8 @@ func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 	}
 }
 
-// write sends the packets by verdict, and keeps their order. sorted is scratch space.
+// write sends each packet to the output for its verdict, and keeps the order of the packets within each output. sorted
+// is scratch space.
 func (p *outputs) write(pkts, sorted []Packet) error {
 	for i, to := range p {
 		sorted = sorted[:0]

@@ -8,12 +8,13 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A sender is the last stage. It gives a packet its verdict, makes it fit the path to its
-// peer, or turns it into a reply.
+// A sender is the last stage of packet processing. It gives a packet its verdict, makes the packet fit the path to its
+// peer, or turns the packet into a reset or an ICMP error.
 type sender struct{ *callState }
 
-// sendToHost gives a packet to the peer, or to this host if peer is ThisHost or gone. Packets for
-// the Offload go back to this host's device.
+// sendToHost sends a packet to a peer. If peer is ThisHost or is gone, the packet goes to this host's stack. With an
+// Offload, a packet for a peer usually gets the verdict ToStack, so that the Offload forwards it. The engine forwards
+// the packet itself if its hop limit is used up, or if only the uplink can fragment it.
 func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	to := s.view.peer(peer)
 	if to == nil {
@@ -40,9 +41,11 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	}
 }
 
-// staysWhole reports whether a packet takes the tunnel whatever its length. The uplink then fragments the outer packet, and
-// the peer reassembles it (RFC 4459, section 3.1). TCP and QUIC adapt to a narrow path, and get an ICMP error instead.
-// Other protocols over UDP would lose the datagram, and some never recover. of is the packet's service, or nil.
+// staysWhole reports whether a packet that is too long for the tunnel is sent through it anyway. The uplink then
+// fragments the outer packet, and the peer reassembles it (RFC 4459, section 3.1). This is for UDP other than QUIC,
+// which would otherwise lose the datagram, and may never recover. TCP and QUIC adapt to a narrow path, and get an ICMP
+// error instead. A packet that the engine can fragment itself does not stay whole either. of is the packet's service,
+// or nil.
 func staysWhole(p *Packet, h *header.Packet, of *service) bool {
 	canBeFragmentedHere := !h.DF && p.GSO.Size == 0 // That is better, since some networks drop fragments of the tunnel.
 	switch {
@@ -65,7 +68,8 @@ func (s sender) replyMTU(p *Packet, h *header.Packet, entryHost *peer) int {
 	return entryHost.tunnelMTU
 }
 
-// deliverLocal gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
+// deliverLocal gives a packet to this host's stack as it is. With a Steering, a reset that was read from this host's
+// device is only a copy of one that the stack gets anyway, so it gets the verdict untouched instead.
 func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 	p.Verdict = ToStack
 	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.From == FromDevice {
@@ -73,7 +77,8 @@ func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 	}
 }
 
-// forwardToPeer sends a packet to a peer.
+// forwardToPeer sends a packet to a peer, in fragments if necessary. If the packet cannot be made to fit mtu, or its
+// hop limit is used up, it becomes an ICMP error for its sender or is dropped.
 func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 	if s.enforceMTU(p, j.hdr, mtu) && s.decrementTTL(p, j.hdr) {
 		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
@@ -88,8 +93,10 @@ func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 	}
 }
 
-// trackOffloadedRequest tells an Offload of a datagram that passes it by. The Offload may have counted a long one already.
-// Its flow then becomes lasting, or a session, a datagram early. That does no harm, since lookups are short.
+// trackOffloadedRequest tells the Offload, if there is one, of a client's UDP datagram that the engine has forwarded in
+// its place. A long datagram may thus be counted twice, since the Offload may have seen it already. Its flow then gets
+// the long timeout, or counts as a session, one datagram early. That does no harm, since the datagrams of lookups are
+// short.
 func (s sender) trackOffloadedRequest(j *job) {
 	h := j.hdr
 	if offload := s.engine.cfg.Offload; offload != nil && h.Proto == header.ProtoUDP && h.FragOffset == 0 {
@@ -133,8 +140,8 @@ func (s sender) decrementTTL(p *Packet, h *header.Packet) bool {
 	return ok
 }
 
-// clampMSSFor lowers the MSS that either end of a connection announces to what fits the tunnel to the peer that owns
-// the frontend. The client's packets pass here on their way in, and the server's on their way back.
+// clampMSSFor lowers the MSS in a SYN or SYN-ACK to what fits the tunnel to the peer that owns a frontend. addr is the
+// index of that frontend. clampMSSFor does nothing if no peer owns it.
 func (s sender) clampMSSFor(p *Packet, h *header.Packet, addr uint16) {
 	if entryHost := s.view.peer(s.view.owner[addr]); entryHost != nil {
 		h.ClampMSS(p.Bytes(), entryHost.tunnelMTU, p.GSO.NeedsCsum)
@@ -255,9 +262,9 @@ func (s sender) refuse(p *Packet, h *header.Packet) {
 	s.replyReset(p, h)
 }
 
-// resetOrphan resets a connection whose peer is gone, so that its client connects again at once. The reset takes its
-// sequence number from the client's ACK, so the client accepts it. If the packet must get no reply, or the rate limit
-// is reached, resetOrphan fails and gives it no verdict.
+// resetOrphan turns a client's segment into a reset, so that a client whose serving peer is gone connects again at
+// once. The reset takes its sequence number from the client's ACK, so the client accepts it. If the segment must get no
+// reply, or the rate limit is reached, resetOrphan returns false and gives the segment no verdict.
 func (s sender) resetOrphan(p *Packet, h *header.Packet) bool {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
 		return false
@@ -291,7 +298,8 @@ func (s sender) replyReset(p *Packet, h *header.Packet) {
 // the same.
 const replyTTL = 64
 
-// finishReply puts an IP header before a reply to packet h. The source is the address that h was sent to.
+// finishReply writes the IP header of p, which is a reply to the packet that h describes, and gives p the verdict
+// bounced. The reply's source is the address that h was sent to.
 func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 	if h.Version == 4 {
 		header.PutIPv4(p.Bytes(), &header.IPv4Fields{

@@ -18,8 +18,8 @@ const (
 	dropNotService = dropReason(header.NumReasons) + iota
 	// dropHopLimit: the TTL or hop limit is used up.
 	dropHopLimit
-	// dropTooBig: the packet does not fit the tunnel, and no ICMP error could be sent because
-	// of Config.ErrorsPerSecond.
+	// dropTooBig: the packet does not fit the path to the peer, and no ICMP error could be sent, for example because of
+	// Config.ErrorsPerSecond.
 	dropTooBig
 	// dropRefused: the policy refused the flow, and no reset could be sent.
 	dropRefused
@@ -28,12 +28,13 @@ const (
 	dropFragmentLost
 	// dropNoChecksum: a UDP datagram over IPv6 has no checksum (RFC 8200, section 8.1).
 	dropNoChecksum
-	// dropUnsolicited: a peer, or this host's stack, sent a reply for a flow that it does not serve for this host.
+	// dropUnsolicited: a peer, or this host's stack, sent a reply for a flow that it does not serve for this host. With
+	// an Offload, it also counts a request that a peer sent here although this host has redirected its flow.
 	dropUnsolicited
 	// dropNoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	dropNoNATEntry
-	// dropRedispatched: the packet's SYN goes to another host. It is the first host's reset, or a client's ACK that came
-	// early.
+	// dropRedispatched: the packet belongs to a handshake that moves to another host. Examples are the first host's
+	// refusal, and a client's ACK that came too early.
 	dropRedispatched
 	// dropBadChecksum: a client's SYN has a wrong checksum. The serving host's stack checks those of all other packets.
 	dropBadChecksum
@@ -60,7 +61,8 @@ func (r dropReason) String() string {
 	}[r-dropNotService]
 }
 
-// The counters of a batch: first the verdicts, then these, then the reasons.
+// The indexes of the engine's counters. The counters of the verdicts come first, then the ones named here, and from
+// firstReason on those of the drop reasons.
 const (
 	fromUplink = int(numVerdicts) + iota
 	peerGone
@@ -113,7 +115,7 @@ type serviceCounters struct {
 //	redirected-in/SERVICE  new flows that peers have redirected to this host
 //	refused/SERVICE        new flows that the policy has refused
 //	flows/STATE            the flows that are in the table now, by Flow.State
-//	table-full             new flows for which the table had no room, and which are served here
+//	table-full             new flows for which the table had no room; most are served here without an entry
 //	peer-gone              flows whose peer was gone when their next packet came
 //	unknown-flow           TCP packets that open no connection and belong to no known flow
 func (e *Engine) Counters() map[string]uint64 {

@@ -9,7 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
-// The engine counts what becomes of the SYNs on each path. The node makes its guesses about paths from these counts.
+// The engine counts what becomes of the SYNs on each path, which leads from one frontend of a service to one peer. From
+// these counts the node guesses which paths are faulty.
 
 // A pathTally is an evidence.Tally that the packet path can add to.
 type pathTally struct {
@@ -17,8 +18,8 @@ type pathTally struct {
 	relayed, redispatched, relayedAtOnce atomic.Uint32
 	diverted, served                     atomic.Uint32
 
-	addr      atomic.Uint32 // the index of its frontend
-	completed uint32        // the path's count at the last take, under the engine's lock
+	addr      atomic.Uint32 // the index of the frontend that was counted last
+	completed uint32        // allCompleted at the last call of take; under the engine's lock
 }
 
 // tallyOf returns the handshake counters of the path from a flow's frontend to a peer, and notes that frontend in them. For
@@ -40,7 +41,9 @@ func (c *callState) countTry(j *job, s *handshake) {
 	}
 }
 
-// countSupervised counts a handshake that its client has completed under supervision.
+// countSupervised updates the tallies when a client has completed a supervised handshake, which is one whose replies
+// have passed this host. It counts the outcome for the serving host's path, and for the path of any peer that the flow
+// has left or avoided.
 func (c *callState) countSupervised(j *job, s *handshake) {
 	path := c.tallyOf(j, s.host())
 	triedUsualWay := s.wasRetransmitted() && s.host() == s.tries[0].host
@@ -63,7 +66,8 @@ func (c *callState) countSupervised(j *job, s *handshake) {
 }
 
 // countHelped counts a try whose handshake was completed only with help, which is a redispatch or relayed replies. The
-// help is held against the path only if no other handshake was completed on that path since the try began.
+// try always counts as settled. The counter helped, which is evidence against the path, is incremented only if no
+// handshake was completed without help on that path since the try began.
 func (c *callState) countHelped(j *job, t *try, helped *atomic.Uint32) {
 	c.tallyOf(j, t.host).settled.Add(1)
 	if t.completed == c.view.completedHandshakes(j.key, t.host) {
@@ -88,8 +92,8 @@ func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) 
 	return e.store.Counters(host, service).Completed[path].Load()
 }
 
-// take returns the counts, and starts them anew. The datapath counts the completed handshakes, and never resets that
-// count.
+// take returns the counts since its last call, and resets them. allCompleted is the datapath's running total of
+// completed handshakes, which is never reset; take reports how much it has grown.
 func (t *pathTally) take(allCompleted uint32) evidence.Tally {
 	completed := allCompleted - t.completed
 	t.completed = allCompleted

@@ -8,8 +8,9 @@ import (
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
-// Reconfigure applies the changeable fields of a Config, and ignores the inherited ones. It refuses a change of any
-// other field, so a new one cannot seem to change without an effect.
+// Reconfigure applies the changeableFields of a Config, and keeps the old values of the inheritedFields. It refuses a
+// change of any other field. So a field that is added to Config later cannot be changed without an effect and without
+// an error.
 var (
 	changeableFields = []string{"Services", "Peers", "Keys", "Weight", "AliasPrefixes", "Timeouts"}
 	inheritedFields  = []string{"Logger", "Resources", "Handler", "PersistenceFile", "NoSocket", "RequireRouter", "BeforeAttach", "MoveAddr"}
@@ -18,7 +19,8 @@ var (
 func (c *Config) field(name string) reflect.Value { return reflect.ValueOf(c).Elem().FieldByName(name) }
 
 // succeeding prepares c to replace the configuration old: it copies the inherited fields from old, and fills in the
-// defaults. It returns an error if c is invalid, or changes a field that only a restart can change.
+// defaults. The old Addr stays if c has none, and the old Transport stays if both have one. succeeding returns an error
+// if c is invalid, or changes a field that only a restart can change.
 func (c Config) succeeding(old *Config) (Config, error) {
 	for _, name := range inheritedFields {
 		c.field(name).Set(old.field(name))

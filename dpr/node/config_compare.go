@@ -68,7 +68,7 @@ func formatSet[T fmt.Stringer](list []T) string {
 	return fmt.Sprint(slices.Compact(words))
 }
 
-// formatPorts returns the same text for all ways to write a set of ports. It sorts the ranges.
+// formatPorts returns the same text for all ways to write a set of ports. It sorts ranges in place.
 func formatPorts(ranges []PortRange) string {
 	slices.SortFunc(ranges, func(a, b PortRange) int { return cmp.Compare(a.First, b.First) })
 	var joined []PortRange

@@ -11,7 +11,8 @@ import (
 // A QUIC service shares its sticky sessions with the persistent TCP service on the same address and port, its twin.
 // The reason is that a browser switches between TCP and QUIC, and expects to find its session.
 
-// findTCPTwin returns the name of the persistent TCP service that has a port and an address of a QUIC service, or "".
+// findTCPTwin returns the name of the first persistent TCP service that shares an address and a port with s. It returns
+// "" if there is none, or if s is no QUIC service.
 func (s *Service) findTCPTwin(services []Service) string {
 	if !s.QUIC {
 		return ""
@@ -26,8 +27,8 @@ func (s *Service) findTCPTwin(services []Service) string {
 	return ""
 }
 
-// followTCPTwin gives a QUIC service the persistence of its twin, if it has one. Unless it names a policy, it also places
-// new clients as the twin does.
+// followTCPTwin gives a QUIC service the Persistence of the persistent TCP service on the same address and port, if
+// there is one. If the QUIC service has no Policy, it also gets the TCP service's.
 func (s *Service) followTCPTwin(services []Service) {
 	name := s.findTCPTwin(services)
 	if name == "" {
@@ -40,8 +41,8 @@ func (s *Service) followTCPTwin(services []Service) {
 	}
 }
 
-// listUnlistedQUIC returns a warning for each port of a persistent TCP service on which a UDP socket listens that no service
-// lists. Of a range, only the first port is looked at.
+// listUnlistedQUIC returns a warning for each port of a persistent TCP service on which a UDP socket listens, although
+// no UDP service has that port. Such a socket probably serves HTTP/3. Of a range, only the first port is looked at.
 func (c *Config) listUnlistedQUIC(host network.Stack) (warnings []string) {
 	for _, s := range c.Services {
 		if s.Proto != dpr.TCP || s.Persistence == 0 {

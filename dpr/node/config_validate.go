@@ -51,9 +51,9 @@ const (
 	maxPersistence = 7 * 24 * time.Hour // the engine's clock wraps after seven weeks
 )
 
-// validate returns an error that names the invalid field and how to fix it. It runs before anything is
-// opened, and anticipates the parts' own checks, so that errors refer to this package's fields. The flow
-// table's limits are left to dpr, whose fields have the same names.
+// validate returns an error that names the invalid field and how to fix it. It also sets c.keyring. It runs before
+// anything is opened, and anticipates the checks of the packages that get the fields, so that errors refer to this
+// package's fields. The flow table's limits are left to dpr, whose fields have the same names.
 func (c *Config) validate() error {
 	for _, check := range []func() error{c.validateSelf, c.validateNetwork, c.validateKeys, c.validateServices} {
 		if err := check(); err != nil {
@@ -66,8 +66,9 @@ func (c *Config) validate() error {
 	return nil
 }
 
-// findObstacle returns why no router can run with a configuration that is good enough for a host that serves alone,
-// as in a test or on a laptop.
+// findObstacle returns why no router can run with this configuration, or nil. The obstacles are a missing address, a
+// loopback address, and a service with port 0. They do not make the configuration invalid, since the host can still
+// serve alone, as in a test or on a laptop.
 func (c *Config) findObstacle() error {
 	var err error
 	portless := slices.IndexFunc(c.Services, func(s Service) bool { return s.Port == 0 })
@@ -109,7 +110,7 @@ func (c *Config) validateSelf() error {
 	return nil
 }
 
-// isNil reports whether an interface holds a nil pointer.
+// isNil reports whether v is nil or holds a nil pointer.
 func isNil(v io.Closer) bool {
 	if v == nil {
 		return true
@@ -139,7 +140,8 @@ func (c *Config) validateNetwork() error {
 	return c.validateInterfaces()
 }
 
-// validatePeer returns the rest of a sentence that begins with an item of Peers, if that is invalid.
+// validatePeer returns an error if an item of Peers is invalid. The error's text is to be appended to the quoted item,
+// so it begins with a space or a colon.
 func (c *Config) validatePeer(peer string) error {
 	to, _, err := resolve.ParsePeer(peer, c.ReportPort)
 	a := to.Addr()
@@ -179,7 +181,7 @@ func (c *Config) validateInterfaces() error {
 // terminating zero.
 const maxLinkName = 15
 
-// isLinkName reports whether an interface can have the name.
+// isLinkName reports whether name is short enough for an interface, and has no slash or white space. It accepts "".
 func isLinkName(name string) bool {
 	isForbidden := func(r rune) bool { return r == '/' || unicode.IsSpace(r) }
 	return len(name) <= maxLinkName && !strings.ContainsFunc(name, isForbidden)
@@ -287,7 +289,8 @@ func (c Config) Validate() error {
 	return err
 }
 
-// withValidDefaults is withDefaults with the checks of the parts, so that no mistake is found after the host has changed.
+// withValidDefaults is withDefaults with more checks: that there are Peers where they are needed, and that the engine
+// and the load table would accept the configuration. Thus no mistake is found only after the host has been changed.
 func (c Config) withValidDefaults() (Config, error) {
 	c, err := c.withDefaults()
 	switch {

@@ -38,11 +38,13 @@ func (c control) Router() inspect.Router {
 // Inspector returns what serves the command's subcommands, the metrics and the page for this node.
 func (c control) Inspector() *inspect.Inspector { return c.node.inspector }
 
-// SetStandalone says that this program is only a router, as the command is. Its servers are other programs, so a deploy
-// does not close the node, and Close ends no server.
+// SetStandalone says that this program is only a router, as the command is, and that the servers are other programs.
+// Close then does not count the UDP sockets of this process as servers that end. The status does not say that the
+// router resets its connections at a stop (ResetsAtStop), since a server's deploy does not close the node.
 func (c control) SetStandalone() { c.node.isStandalone.Store(true) }
 
-// PauseTakeovers says whether this host is in a dry run, and so begins no takeover. Those that it has begun go on.
+// PauseTakeovers sets whether this host is kept from beginning takeovers, as in a dry run. Takeovers that it has begun
+// go on. The setting also applies to the node's later routers.
 func (c control) PauseTakeovers(arePaused bool) {
 	n := c.node
 	n.mu.Lock()
@@ -88,8 +90,9 @@ func (d Drain) forStatus() status.Drain {
 // StartOn (not promised) is [Start] on another machine than the one that runs this process.
 func StartOn(m platform.Machine, cfg Config) (*Node, error) { return start(otherMachine{m}, cfg) }
 
-// DescribeFixed (not promised) returns a text that is the same for two configurations if [Node.Reconfigure] can change
-// one into the other, as far as that depends on nothing else. The text has no secret.
+// DescribeFixed (not promised) returns the values of the fields that [Node.Reconfigure] cannot change, as a text. If
+// the texts of two configurations differ, the change needs a restart. If they are equal, Reconfigure may still fail for
+// another reason. The text has no secret.
 func DescribeFixed(cfg Config) string {
 	cfg, _ = cfg.withDefaults() // Start and Reconfigure report a mistake.
 	var values []any

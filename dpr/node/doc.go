@@ -31,9 +31,9 @@
 //
 // After each start, a router listens to its peers for two report periods. If its predecessor has left its state, the
 // router knows which peers to expect, and is usually done as soon as it has heard and probed them all. While it
-// listens, its peers redirect nothing to it, and it serves its own clients itself, except for those that wait for it.
-// When it stops, it undoes all changes to the host, except for the state that the next router needs. Config.Pin says
-// which clients wait, and when state stays.
+// listens, its peers redirect nothing to it. It serves its own clients itself meanwhile, except for the clients that
+// must wait until it can place them. When it stops, it undoes all changes to the host, except for the state that the
+// next router needs. Config.Pin says which clients wait, and when state stays.
 //
 // [Check] and [Remove] are for programs that manage a host while no node runs on it: before
 // a start, and when it leaves the cluster for good.

@@ -13,9 +13,9 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 )
 
-// A router and a check need the same ports, and a check must not keep a router from starting. So each first
-// creates a TUN with its own fixed name, and then looks for the other's. A check that finds a router's TUN
-// gives up; a router that finds a check's TUN waits.
+// A router and a check (a call of Check) need the same ports, and a check must not keep a router from starting. So each
+// first creates a TUN with its own fixed name, and then looks for the other's. A check that finds a router's TUN gives
+// up, unless it was told that this router is to be replaced. A router that finds a check's TUN waits.
 
 const (
 	checkTUNName = "carom-check"
@@ -23,7 +23,8 @@ const (
 	checkTimeout = 30 * time.Second
 )
 
-// claimTUN creates the TUN, unless another router is running that this one is not to replace.
+// claimTUN creates the TUN of a router or of a check, which also serves as a lock. It fails with ErrRouterRunning if a
+// router is running. The exception is a check that was given the sockets of that router in l.replaced.
 func (l *opener) claimTUN() (*tun.Interface, error) {
 	if l.tunName != checkTUNName {
 		if err := refuseOtherRouter(); err != nil {
@@ -55,7 +56,8 @@ func (l *opener) claimCheckTUN() (*tun.Interface, error) {
 	return t, nil
 }
 
-// errTUNTaken also covers a router that is starting or ending, whose interface does not name it.
+// errTUNTaken means that the router's TUN exists, but its owner is unknown. The owner may be another program, or a
+// router that is starting or ending, and whose name is therefore not in the interface's alias.
 var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, datapath.TUNName)
 
 // checkNoRouter returns ErrRouterRunning, and names the router, if this host has one.
@@ -77,7 +79,8 @@ func refuseOtherRouter() error {
 	return nil
 }
 
-// awaitChecks makes a router wait until no check holds its ports.
+// awaitChecks makes a router wait until no call of Check holds its ports, for checkTimeout at most. In a check it
+// returns at once.
 func (l *opener) awaitChecks() error {
 	pollUntil(func() bool { return l.tunName == checkTUNName || !hasInterface(checkTUNName) })
 	return nil

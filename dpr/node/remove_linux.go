@@ -31,7 +31,7 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 // addresses of a retired host, so they may be given to another machine. A node that is started here later
 // joins as usual.
 //
-// The connections that need what is removed end: Remove resets them here, and the peers do the same.
+// The connections that depend on the removed state end: Remove resets them here, and the peers do the same.
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
 // Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified tells the others.
@@ -64,8 +64,9 @@ func Remove(ctx context.Context, cfg Config) error {
 		ErrNoPeerNotified, cfg.ID, notifyErr)
 }
 
-// notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel
-// keeps responding to pings, and later it looks like any host that has failed. It succeeds if one was notified.
+// notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel keeps
+// responding to pings, and later it looks like any host that has failed. notifyPeers succeeds if at least one peer has
+// taken the call. pinned are the peers that the last router has recorded in Config.Pin.
 func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 	ln, err := net.Listen("tcp", netip.AddrPortFrom(c.Addr, c.TunnelPort).String()) // so that no node starts meanwhile
 	if err != nil {
@@ -109,7 +110,8 @@ func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 // retirementPatience is for how long Remove tries again, if peers report but none takes its call.
 const retirementPatience = 15 * time.Second
 
-// findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
+// findPeers returns the peers that are listed in Config.Peers, are in pinned, or whose reports arrive. An error means
+// that listening for reports has failed or has found nobody. The list is then valid, but may be incomplete.
 func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.Target, err error) {
 	ids := map[netip.Addr]string{}
 	networks := network.Prefixes()
@@ -133,13 +135,14 @@ func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.
 }
 
 const (
-	// Remove waits discoveryPeriods and discoveryTime for the first report.
+	// Remove waits for the first report for up to discoveryPeriods report periods plus discoveryTime.
 	discoveryPeriods = 6
 	discoveryTime    = 2 * time.Second
-	// transportJoinTime is added for a Config.Transport. If this host is the only seed of its gossip, it must wait
-	// until the others look for it, which they do every 15 s.
+	// transportJoinTime is added to the wait for the first report if Config.Transport is set. If this host is the only
+	// seed of its gossip, it must wait until the other hosts look for it, which they do every 15 s.
 	transportJoinTime = 20 * time.Second
-	// extraPeriods is how long it then waits for the reports of the other hosts.
+	// extraPeriods is for how many report periods Remove goes on listening after the first report, to hear the other
+	// hosts.
 	extraPeriods = 2
 )
 
@@ -148,8 +151,8 @@ var errNoReports = errors.New("no reports have arrived")
 // discoverPeers listens to the reports for a few periods, and returns the other hosts that send them.
 func (c *Config) discoverPeers(ctx context.Context) ([]reports.Member, error) {
 	table := reports.NewTable(reports.TableConfig{Period: c.Period, MaxHosts: maxPeers})
-	// A transport may have to send in order to receive. Nodes ignore a host that has no address, whereas a
-	// report with this host's ID and address would look like its return.
+	// A transport may have to send reports in order to receive any. So the table describes a dummy host without an
+	// address, which nodes ignore. A report with this host's ID and address would look like its return.
 	if err := table.SetSelf(reports.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: reports.Draining}); err != nil {
 		return nil, err
 	}
@@ -229,8 +232,9 @@ func (ns namespace) dialer(dial dialFunc) dialFunc {
 // repeat their packets. That ends when a node here has learnt its connections from its peers, or after limit.
 //
 // Other rules drop the datagrams that other machines send to the UDP ports, and the SYNs for the ports of persistent
-// services, so that this host takes no session from a peer. That keeps new clients waiting, too. So it also ends when the
-// node has joined without finding a peer, and after 15 s at the latest. SYNs pass as soon as the node has the bindings.
+// services, so that this host takes no session from a peer. These rules keep new clients waiting, too. So they also end
+// when the node has joined without finding a peer, and after 15 s at the latest. SYNs pass as soon as the node has the
+// bindings.
 //
 // Call it before the network is up, and after the firewall is loaded, since "nft flush ruleset" removes the rules. It
 // reads only the services' protocols, ports, persistence and policies, needs CAP_NET_ADMIN, and returns at once. Beside a running router it

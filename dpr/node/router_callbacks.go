@@ -53,8 +53,9 @@ func (c *callbacks) logStuck(function, effect string) {
 	}
 }
 
-// callGuarded calls a function of the program, and gives up after callbackLimit. The functions of all services may be
-// stuck on one lock, so a router that closes gives up only once, and then calls none of them.
+// callGuarded calls a function of the program, and returns callback.ErrStuck if that takes longer than callbackLimit.
+// After one call has been stuck while the router closes, all later calls fail at once, for all services. The reason is
+// that the functions of all services may be stuck on one lock.
 func callGuarded[T any](r *router, g *callback.Guard, f func() T) (none T, _ error) {
 	if r.hasGivenUp.Load() {
 		return none, callback.ErrStuck
@@ -66,7 +67,8 @@ func callGuarded[T any](r *router, g *callback.Guard, f func() T) (none T, _ err
 	return result, err
 }
 
-// guardLoad returns a Service.Load that cannot hang, or nil for nil.
+// guardLoad wraps a Service.Load so that it cannot hang: while load is stuck, the wrapper returns the last result.
+// guardLoad returns nil if load is nil.
 func (c *callbacks) guardLoad(load func() int) func() int {
 	if load == nil {
 		return nil
@@ -82,7 +84,9 @@ func (c *callbacks) guardLoad(load func() int) func() int {
 	}
 }
 
-// guardPolicy returns a policy whose Build cannot hang, and whose picks are counted.
+// guardPolicy wraps a policy so that its Build cannot hang. If a Build is stuck, policies.Stay builds the pickers
+// instead for buildPause. The wrapped policy's pickers count their calls of Pick, so that watchPicks can notice one
+// that is stuck.
 func (c *callbacks) guardPolicy(policy lb.Policy) lb.Policy {
 	return lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
 		if time.Since(c.buildStuckAt) < buildPause {

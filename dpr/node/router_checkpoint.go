@@ -17,7 +17,8 @@ type checkpoint struct {
 	Cluster string           `json:"cluster"`
 	Written time.Time        `json:"written"`
 	Records []cluster.Record `json:"records"`
-	// Endpoints are those at which the kernel has kept track of the flows.
+	// Endpoints are the protocols, addresses and ports of the router's services. The kernel has tracked only the flows
+	// to these.
 	Endpoints []dpr.Service `json:"endpoints"`
 }
 
@@ -27,8 +28,8 @@ func encodeCheckpoint(s *setup, out *cluster.Output) []byte {
 	return text
 }
 
-// decodeCheckpoint returns a checkpoint with the present ages in its records. A host that has moved to another cluster
-// inherits nothing.
+// decodeCheckpoint decodes a checkpoint, and adds the time since it was written to the ages in its records. name is
+// this host's Config.Cluster. If the checkpoint is of another cluster, the result is empty.
 func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpoint) {
 	if len(text) > 0 {
 		if err := json.Unmarshal(text, &saved); err != nil {
@@ -56,7 +57,7 @@ func (r *router) mayLackUDPFlows(s *setup, last *checkpoint) bool {
 	return slices.ContainsFunc(s.Services, mayBeUnknown)
 }
 
-// listTakenOver returns the IDs of the peers whose addresses this host has.
+// listTakenOver returns the IDs of the peers whose addresses this host has taken over, or has begun to take over.
 func listTakenOver(out *cluster.Output) (ids []string) {
 	for i := range out.Peers {
 		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
@@ -66,7 +67,8 @@ func listTakenOver(out *cluster.Output) (ids []string) {
 	return ids
 }
 
-// inheritEndpoints records where the kernel has kept the UDP sessions of an earlier router. The caller holds mu.
+// inheritEndpoints records the endpoints of the last router, at which the kernel has kept the UDP sessions. It
+// publishes the UDP services that have no other endpoints as knownSessions. The caller holds mu.
 func (r *router) inheritEndpoints(first *setup, endpoints []dpr.Service) {
 	r.inheritedEndpoints = endpoints
 	var known []string

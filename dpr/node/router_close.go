@@ -20,7 +20,8 @@ import (
 //     only if none could adopt them.
 //  3. It closes its parts. The datapath stays in the kernel if something still needs it.
 
-// beginClose is step 1. A program stops its servers just before its node, sooner than their next checks would notice.
+// beginClose is the first step of Node.Close. It finds the servers that end with this router, and reports them to the
+// peers as unhealthy. The health checks would be too late, since a program stops its servers just before its node.
 // isStandalone says that no server is part of this process.
 func (r *router) beginClose(isStandalone bool) {
 	r.isClosing.Store(true)
@@ -39,8 +40,8 @@ func (r *router) beginClose(isStandalone bool) {
 	}
 }
 
-// mustReset reports whether this router resets its redirected connections when it ends. One that has failed does not,
-// since the node may start the next.
+// mustReset reports whether this router resets its redirected connections when it ends. It does if Node.Close ends it,
+// and no later router could adopt them. A router that has failed does not, since the node may start the next.
 func (r *router) mustReset() bool { return r.isClosing.Load() && !r.connectionsSurvive() }
 
 // connectionsSurvive reports whether the next router can adopt the redirected connections.
@@ -55,7 +56,7 @@ func (r *router) connectionsSurvive() bool {
 // still pass through it to their clients.
 const resetTime = 50 * time.Millisecond
 
-// leaveTimeout returns how long a node that stops waits for its peers. It makes two calls, one after the other.
+// leaveTimeout returns how long leaveCluster waits for the peers. It allows for two calls, one after the other.
 func (r *router) leaveTimeout() time.Duration {
 	return 500*time.Millisecond + 2*rpc.TravelTime(r.longestRoundTrip())
 }
@@ -79,8 +80,9 @@ func (r *router) resetRedirected(ctx context.Context) (ended int) {
 	return ended
 }
 
-// leaveCluster is step 2: the last work of a router that can still forward packets and respond to its peers.
-// Every router that ends in an orderly way comes here, also after the failure of a part.
+// leaveCluster is the last work of a router that can still forward packets and respond to its peers. It resets the
+// redirected connections if mustReset says so, and otherwise leaves them to the next router. Every router that ends in
+// an orderly way comes here, also after the failure of a part.
 func (r *router) leaveCluster(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, r.leaveTimeout())
 	defer cancel()
@@ -131,10 +133,10 @@ func (r *router) forgetPeers() {
 	_ = r.wire(r.current.Load()) // The datapath is closed next in any case.
 }
 
-// serveEnd is the other side of resetRedirected. It resets the connections that this host serves for a peer whose router
-// stops.
+// serveEnd handles the call that a stopping peer makes in resetRedirected. It resets the connections that this host
+// serves for that peer, except at the frontends that another host has, too.
 func (r *router) serveEnd(_ context.Context, caller string, _ struct{}) (struct{}, error) {
-	// The wiring has the peer without the addresses that it must not claim.
+	// wiring.peers has only those of the peer's reported frontends that this host has accepted.
 	var claimed []netip.Addr
 	r.locked(func() { claimed = slices.Clone(r.wiring.peers[caller].Frontends) })
 	// At a shared address, another host may have redirected the connection.

@@ -108,7 +108,8 @@ func (l peerLog) reportsOnTime(p *cluster.Peer) bool {
 
 // logChanges logs what has happened to other hosts between two outputs.
 func (l peerLog) logChanges(before, now *cluster.Output) {
-	// For each transition, these have the hosts that made it, and the earliest of their last reports.
+	// hosts and since are indexed like loggedTransitions. hosts has the IDs of the hosts that made each transition, and
+	// since has the earliest of their last reports.
 	hosts := make([][]string, len(loggedTransitions))
 	since := make([]time.Time, len(loggedTransitions))
 	for i := range now.Peers {
@@ -155,7 +156,8 @@ func (l peerLog) logLimits(before, now *cluster.Output) {
 	}
 }
 
-// logTakeover logs that a takeover has begun or ended. Either peer may be nil.
+// logTakeover logs that this host has announced or ended its takeover of a peer. was and p are that peer in the
+// previous and in the present output, and nil where the output lacks it.
 func (l peerLog) logTakeover(was, p *cluster.Peer, now time.Time) {
 	had := was != nil && was.Takeover.IsAnnounced()
 	has := p != nil && p.Takeover.IsAnnounced()
@@ -184,7 +186,8 @@ func (l peerLog) logSync(was, p *cluster.Peer) {
 	}
 }
 
-// logUnheard logs the targets of this host's reports from which none have come. ports says what firewalls must admit.
+// logUnheard warns of the destinations of this host's reports from which no report has come. ports is a text for the
+// warning, which names the ports that firewalls must admit.
 func (l peerLog) logUnheard(targets []netip.AddrPort, members []reports.Member, ports string) {
 	if silent := listUnheard(targets, members, network.Prefixes()); len(silent) > 0 {
 		l.logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+

@@ -17,8 +17,9 @@ const (
 	phaseBalancing phase = iota
 	// phaseJoining lasts until a new router has heard its peers.
 	phaseJoining
-	// phaseLearningSessions is for a UDP server that ran before the router had one of its endpoints. The router would take
-	// that server's sessions for new flows. So it redirects nothing, and the sessions that send meanwhile stay here.
+	// phaseLearningSessions is for a service with an endpoint (an address and port) that no router has tracked so far,
+	// while its server may be running. The router would take that server's UDP sessions for new flows. So the policy
+	// redirects nothing, and the sessions that send meanwhile stay on this host.
 	phaseLearningSessions
 	// phaseLearningNewService is phaseLearningSessions for a service that Reconfigure has added as a whole. A client may
 	// then have sessions at several hosts, so a binding that a peer has just made must not move the session at this one.
@@ -33,7 +34,8 @@ type learning struct {
 	until time.Time
 }
 
-// startLearning starts a learning phase for each UDP service that is about to get new endpoints. The caller holds mu.
+// startLearning starts a learning phase for each UDP service that is about to get new endpoints, and forgets the phases
+// that are over. If any service is then learning, it rebuilds the pickers at once. The caller holds mu.
 func (r *router) startLearning(old, next *setup) {
 	now := time.Now()
 	maps.DeleteFunc(r.learning, func(_ string, l learning) bool { return !now.Before(l.until) })
@@ -68,7 +70,8 @@ func (r *router) phaseOf(s *Service, isJoining bool, now time.Time) phase {
 	return phaseBalancing
 }
 
-// mayHaveSessions reports whether a service's server may be running. One that is down has no sessions.
+// mayHaveSessions reports whether a service's server may be running, since it is healthy or has not been checked yet. A
+// server that is down has no sessions.
 func (r *router) mayHaveSessions(s *Service) bool {
 	health := r.monitor.Health(s.Name)
 	return health.Healthy || health.Unchecked
@@ -84,8 +87,8 @@ type situation struct {
 	// noRedirects says that the host redirects nothing for any service, as when it is about to be removed.
 	noRedirects bool
 	isDryRun    bool
-	// kernelDoesHarm says that new flows must not simply go to this host's server, as they do without a router.
-	// A drain causes that, and so does persistence.
+	// kernelDoesHarm says that it would do harm if the kernel gave all new flows to this host's server, as it does
+	// without a router. That is so in a drain, and with persistence.
 	kernelDoesHarm bool
 	// isLocalExcluded says that this host must serve no new flow.
 	isLocalExcluded bool
@@ -93,11 +96,11 @@ type situation struct {
 
 // A conduct says how the router treats the new flows of a service.
 type conduct struct {
-	// needsRouter says that the kernel must not serve them without the router, not even in an overload.
+	// needsRouter says that the kernel must not serve new flows without the router, not even in an overload.
 	needsRouter bool
-	// failsOpen says that the kernel serves them for now, since the router is behind.
+	// failsOpen says that the kernel gives new flows to this host's server for now, since the router cannot keep up.
 	failsOpen bool
-	// mustStay says that the policy may not place them on a peer.
+	// mustStay says that the policy may not place new flows on a peer.
 	mustStay bool
 	// noTrials says that no flow tests an ejected path, and ignoresBindings that flows do not follow their clients'
 	// bindings. learnsSessions says that the router is still finding out which UDP sessions its server has.
@@ -110,7 +113,7 @@ type conduct struct {
 func (s situation) conduct() conduct {
 	isBalancing := s.phase == phaseBalancing
 	kernelDoesHarm := s.kernelDoesHarm
-	if s.isDryRun { // It redirects nothing in any case.
+	if s.isDryRun { // A dry run keeps new flows here anyway, unless this host is excluded.
 		kernelDoesHarm = s.isLocalExcluded
 	}
 	needsRouter := kernelDoesHarm || s.isStarting

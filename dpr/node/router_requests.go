@@ -92,8 +92,10 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 // portCheckDelay is how long a sync may take before its peer's port is checked. Most are over by then.
 const portCheckDelay = cluster.SyncPatience / 4
 
-// whilePortIsOpen makes a call, which may take long if the peer has many flows. But a firewall or a broken network must not
-// keep it for all that time. So it is cancelled after cluster.SyncPatience unless the peer accepts a new connection.
+// whilePortIsOpen runs call, and cancels it if the peer's control port turns out to be unreachable. A call may take
+// long if the peer has many flows, but a firewall or a broken network must not hold it for all that time. So if the
+// call still runs after portCheckDelay, the port is pinged once. The call is cancelled if that ping is refused, or has
+// no response by cluster.SyncPatience plus the travel time.
 func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var checking panics.Group
@@ -114,7 +116,9 @@ func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call
 
 var errPeerChanged = errors.New("the engine has lost the peer during the sync")
 
-// syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
+// syncWith exchanges the records about missing hosts with a peer, and gives the engine the flows that the peer serves
+// for the frontends. Without frontends it only exchanges the records. With errPeerChanged, the response is valid, but
+// the engine may lack the flows.
 func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, err error) {
 	out := r.view.Load().cluster
 	request := syncRequest{Frontends: frontends, Held: held, Records: out.SyncRecords(time.Now())}
@@ -129,7 +133,9 @@ func (r *router) syncWith(ctx context.Context, host *reports.Member, frontends [
 	if len(frontends) == 0 {
 		return response, nil
 	}
-	// Between rounds, the kernel knows each peer that the engine knows. Install takes too long to hold up the rounds.
+	// The loop holds mu during a round, and between rounds the kernel knows each peer that the engine knows. So the
+	// peer's ID is read under mu. Install runs without mu, since it would hold up the loop, and the ID is compared
+	// afterwards.
 	var peer dpr.PeerID
 	r.locked(func() { peer = r.engine.Control().PeerID(host.ID) })
 	isInstalled := r.flows.Install(host.ID, response.Flows, frontends)
@@ -214,9 +220,9 @@ type runInfo struct {
 	Pinned bool `json:"pinned"`
 }
 
-// A peerCaller makes the calls that go with a peer's load reports. Anybody may replay a report, so a new host must
-// confirm its first. And the list of the objects that a host holds is too long for a report, so it is fetched.
-// Several goroutines may call its methods at once.
+// A peerCaller makes the two RPCs that go with a peer's load reports. Anybody may replay a report, so a new host is
+// asked to confirm its first report. The list of the objects that a host holds is too long for a report, so it is
+// fetched. Several goroutines may call its methods at once.
 type peerCaller struct {
 	table   *reports.Table
 	call    rpc.CallFunc
@@ -237,9 +243,11 @@ func (c *peerCaller) fetchHoldings(ctx context.Context, host rpc.Target) (ok boo
 	return true
 }
 
-// confirm asks a host whether a report is from its present router. If the host neither confirms nor denies that, it has
-// not responded. One lost report can cause that, so confirm warns of it only if keepsFailing says that earlier calls
-// got no response either.
+// confirm asks a host whether the incarnation in a report is that of its present router. If neither confirmed nor
+// denied is true, the host has not responded. pinned is the host's runInfo.Pinned, and false unless confirmed.
+//
+// confirm warns of a denial. One lost report can cause a missing response, so confirm warns of that only if
+// keepsFailing says that earlier calls got no response either.
 func (c *peerCaller) confirm(ctx context.Context, host rpc.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
 	pinned, err := c.verify(ctx, host, incarnation)
 	denied = errors.Is(err, errOtherIncarnation)
@@ -253,8 +261,9 @@ func (c *peerCaller) confirm(ctx context.Context, host rpc.Target, incarnation u
 
 var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
 
-// verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
-// lasts until its timeout, which limits how often a false report is checked.
+// verify checks with a host that its router has the incarnation, and returns the host's runInfo.Pinned. If the router
+// has another incarnation, the error is errOtherIncarnation. A call that fails is repeated. verify returns an error
+// only after c.timeout, or when ctx is done, which limits how often a false report is checked.
 func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation uint64) (pinned bool, why error) {
 	patient, endPatience := context.WithTimeout(ctx, c.timeout+rpc.TravelTime(probe.MaxRoundTrip))
 	defer endPatience()
@@ -263,7 +272,7 @@ func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation ui
 	for ctx.Err() == nil {
 		var response runInfo
 		err := c.call(ctx, host, pathRun, nil, &response)
-		if errors.Is(err, rpc.ErrUnderWay) { // Nobody knows yet how far a new host is.
+		if errors.Is(err, rpc.ErrUnderWay) { // A new host may be distant, so the second call gets more time.
 			err = c.call(patient, host, pathRun, nil, &response)
 		}
 		switch {

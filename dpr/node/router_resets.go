@@ -10,12 +10,13 @@ import (
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
-// A host that is gone leaves two kinds of connections to reset. This host solicits the clients of those that it has
-// redirected there, and aborts those that it serves at the host's addresses. Either may take many seconds. So the wiring
-// only notes what is due, and the loop does it in the background.
+// A peer that is gone leaves two kinds of connections to reset. For those that this host has redirected to the peer, it
+// solicits the clients: it prompts each to send a packet, which is answered with a reset. Those that this host serves
+// at the peer's addresses are aborted. Either may take many seconds. So the wiring only notes what is due, and the loop
+// does it in the background.
 
-// An abort resets the connections at the orphans: the frontends that no host has any more. The resets are sent from those
-// addresses, so the engine and the datapath keep them until it is over.
+// An abort resets the connections that this host serves at the orphans: the frontends that no host has any more. The
+// resets are sent from those addresses, so the engine and the datapath keep the addresses until the abort is over.
 type abort struct {
 	orphans   []netip.Addr
 	owners    []formerOwner
@@ -42,7 +43,8 @@ func (w *wiring) noteOrphans(owners []string, orphans []netip.Addr) {
 	w.aborts = append(w.aborts, a)
 }
 
-// forgetEndedAborts lets go of the orphans whose connections have been reset.
+// forgetEndedAborts removes the aborts that are over. If there were any, it marks the peers to be applied again, so
+// that the engine and the datapath forget the orphaned addresses.
 func (w *wiring) forgetEndedAborts() {
 	before := len(w.aborts)
 	w.aborts = slices.DeleteFunc(w.aborts, func(a *abort) bool { return a.isOver.Load() })
@@ -51,7 +53,9 @@ func (w *wiring) forgetEndedAborts() {
 	}
 }
 
-// addOrphans gives the orphans of the aborts back to their owners. An owner that is no peer any more is appended as a dead one.
+// addOrphans adds the orphaned addresses of the aborts to their former owners in peers, so that resets can still be
+// sent from them. It skips an address that this host or some peer has again. An owner that is missing from peers is
+// appended as a dead peer. It changes the elements of peers, and returns the extended list.
 func (w *wiring) addOrphans(peers []dpr.Peer) []dpr.Peer {
 	for _, a := range w.aborts {
 		for i := range a.owners {
@@ -71,8 +75,9 @@ func (w *wiring) addOrphans(peers []dpr.Peer) []dpr.Peer {
 	return peers
 }
 
-// startResets starts the resets that the wiring has noted. The datapath no longer forwards the packets of the clients to
-// solicit, so their replies are answered with resets.
+// startResets starts, in the background, the resets that the wiring has noted: it prompts the clients in
+// wiring.unsolicited to send a packet, and runs the new aborts. A prompted client whose connection is gone gets a
+// reset, since the datapath no longer forwards its packets.
 func (l *loop) startResets() {
 	if flows := l.wiring.unsolicited; len(flows) > 0 {
 		l.wiring.unsolicited = nil

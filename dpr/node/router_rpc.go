@@ -35,7 +35,7 @@ func (r *router) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, err
 	return conn, err
 }
 
-// handleCalls connects the paths of the control channel to those who respond.
+// handleCalls registers the handlers of all RPCs of the control channel on mux.
 func (r *router) handleCalls(mux *http.ServeMux) {
 	type none = struct{}
 	rpc.Handle(mux, pathRun, func(context.Context, string, none) (runInfo, error) {
@@ -73,10 +73,10 @@ func (r *router) handleCalls(mux *http.ServeMux) {
 	}
 }
 
-// targetOf returns where to call a host, in the cluster's lane.
+// targetOf returns the target for an RPC to a host, in rpc.ClusterLane.
 func targetOf(m *reports.Member) rpc.Target { return rpc.Target{ID: m.ID, Addr: m.Node} }
 
-// listAlive returns the peers that can be called.
+// listAlive returns the RPC targets of the peers whose state is cluster.Alive.
 func listAlive(out *cluster.Output) (peers []rpc.Target) {
 	for i := range out.Peers {
 		if p := &out.Peers[i]; p.State == cluster.Alive {
@@ -142,9 +142,10 @@ func (r *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 // host. It is less than the standby waits for that response.
 const maxSyncDelay = cluster.SyncPatience * 3 / 4
 
-// awaitUDPMove waits until this host, too, has found a peer unreachable, and has taken its UDP flows away. The peer's
-// standby announces the addresses only after its syncs. If that came first, its server would get the datagrams that this
-// host redirects there, and begin new sessions, which the move would end again.
+// awaitUDPMove waits until this host no longer redirects datagrams to a failed peer, or until ctx is done. The wait
+// delays the response to the peer's standby, which announces the peer's addresses only after its syncs. If the
+// announcement came first, the standby's server would get the datagrams that this host redirects to the peer. It would
+// begin new sessions, which would end again when this host moves the flows.
 func (r *router) awaitUDPMove(ctx context.Context, peer string) {
 	const pollInterval = 10 * time.Millisecond
 	for ctx.Err() == nil && r.engine.Control().RedirectsDatagramsTo(peer) {
@@ -152,7 +153,8 @@ func (r *router) awaitUDPMove(ctx context.Context, peer string) {
 	}
 }
 
-// callProgram makes a call in the lane that never delays the router's own.
+// callProgram makes an RPC to the host with an ID, in rpc.ProgramLane, so that it never delays the router's own calls.
+// It fails if that host is unknown or sends no reports.
 func (r *router) callProgram(ctx context.Context, host, path string, request, response any) error {
 	addr := r.table.NodeAddr(host)
 	if !addr.IsValid() && r.view.Load().cluster.Peer(host) != nil {

@@ -13,20 +13,21 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// A standby needs room for a dead host's redirected flows beside its own. Only the owner knows how many it has, and only
-// the standby knows its room. So the owner reports the number, and the standby warns as it does of any table that fills.
+// A standby, the peer that takes over a dead host's addresses, needs room for that host's redirected flows beside its
+// own. Only the owner of the addresses knows how many flows it has, and only the standby knows its room. So the owner
+// reports the number, and the standby warns if the sum would fill its table.
 
 // A demand adds up the flows that need room in a table.
 type demand struct{ connections, udpFlows int }
 
-// entries returns how large a table the flows would fill. udpSessions is the number of all of this host's UDP sessions.
-// Any further UDP flows are lookups, which give way. A session takes two entries' worth, since the lasting UDP flows get
-// only half of the room that TCP leaves.
+// entries returns how many table entries the flows need. udpSessions is the number of all of this host's UDP sessions.
+// UDP flows beyond that number are not counted, since they are short exchanges such as DNS lookups, which can be
+// evicted. A session counts twice, since long-lived UDP flows get only half of the room that TCP leaves.
 func (d *demand) entries(udpSessions int) int { return d.connections + 2*min(d.udpFlows, udpSessions) }
 
-// countRedirected adds the flows that this host has redirected to a peer. The table also has forged connections, and those
-// that have ended. The peer does not report these, so its numbers are an upper bound. That does not hold for UDP, since a
-// report leaves out the sessions that are quiet.
+// countRedirected adds to d the flows that this host has redirected to a peer, for the services that the peer reports.
+// The count of TCP connections is capped at the number that the peer reports, since this host's table also has forged
+// and ended connections. The count of UDP flows is not capped, since a report leaves out the sessions that are quiet.
 func (r *router) countRedirected(d *demand, peer *reports.Member) {
 	for _, s := range r.current.Load().Services {
 		reported := frontends.FindService(peer, s.Name)
@@ -42,13 +43,16 @@ func (r *router) countRedirected(d *demand, peer *reports.Member) {
 	}
 }
 
-// forwardsForPeer reports whether this host's table has the flows of a peer whose addresses it has taken over. A forecast
-// would then count these flows twice as soon as that peer is back.
+// forwardsForPeer reports whether this host forwards flows at a peer's addresses, which it has taken over or has just
+// handed back. The room for a takeover is not estimated then, since these flows would count twice as soon as that peer
+// is back.
 func (r *router) forwardsForPeer() bool {
 	return slices.ContainsFunc(r.view.Load().cluster.Peers, func(p cluster.Peer) bool { return len(p.CapturedAddrs()) > 0 })
 }
 
-// findTakeoverFlows counts the flows that this host's standby would have to add to its table.
+// findTakeoverFlows returns, for this host's report, its standby and the number of table entries that the standby would
+// need to take this host over. It returns the zero value if no entry is needed, if there is no standby, or if this host
+// forwards flows at a peer's addresses.
 func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	isIdle := len(r.view.Load().inUse) == 0 // An idle router must stay cheap.
 	if isIdle || r.forwardsForPeer() {
@@ -73,7 +77,9 @@ func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	return reports.TakeoverFlows{Standby: reports.HashHost(standby.ID), Count: uint32(flows)}
 }
 
-// addTakeoverUsage adds flowcount.AfterTakeover to the usage of the tables, for the peer that would add the most flows.
+// addTakeoverUsage sets usage[flowcount.AfterTakeover] to how full this host's flow table would be after a takeover.
+// Among the live peers that name this host as their standby, it assumes the one with the most flows. It sets nothing if
+// no such peer has flows, or if this host already forwards flows at a peer's addresses.
 func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 	self := reports.HashHost(r.cfg.ID)
 	peers := r.view.Load().cluster.Peers
@@ -105,8 +111,9 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 	usage[flowcount.AfterTakeover] = flowcount.Usage{Used: own.entries(sessions) + inherited, Limit: table.Limit}
 }
 
-// dropGivenBack frees the room of the flows at those addresses that this host had taken over, and no longer forwards. It
-// walks all flows if there is such an address.
+// dropGivenBack deletes the redirected flows at those of addrs that are neither this host's own, nor still forwarded
+// for a peer. That frees their room after a takeover has ended. It walks all flows if there is such an address. The
+// caller must not hold mu.
 func (r *router) dropGivenBack(addrs []netip.Addr) {
 	var forwarded []netip.Addr
 	r.locked(func() { // Between rounds, the view agrees with the engine.

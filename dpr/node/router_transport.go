@@ -19,7 +19,8 @@ import (
 // resolveTimeout limits a lookup that a start or a reload waits for.
 const resolveTimeout = 2 * time.Second
 
-// openTransport opens the configured transport, or else one on the socket.
+// openTransport opens c.Transport if that is set. Otherwise it returns the default transport, which sends reports over
+// conn.
 func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport.Open(reports.TransportConfig{
@@ -48,8 +49,9 @@ func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (r
 	})
 }
 
-// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
-// source, and peers would never take over from a host that they cannot reach.
+// A reportSocket is the socket for reports. Its writes fail with EADDRNOTAVAIL while this host lacks its node address.
+// Otherwise the kernel would choose another source address, and the peers would go on hearing a host that they cannot
+// reach, and never take it over.
 type reportSocket struct {
 	reports.PacketConn
 	router *router
@@ -62,7 +64,8 @@ func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, erro
 	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }
 
-// peerNames returns the names in Peers. A Transport looks them up by itself.
+// peerNames returns the DNS names in Peers. It returns nil if c.Transport is set, since a Transport looks them up by
+// itself.
 func (c *Config) peerNames() (names []string) {
 	for _, peer := range c.Peers {
 		if _, name, _ := resolve.ParsePeer(peer, c.ReportPort); name != "" && c.Transport == nil {
@@ -72,7 +75,8 @@ func (c *Config) peerNames() (names []string) {
 	return names
 }
 
-// listedPeers returns the addresses in Peers, and those of its names that a peer can have.
+// listedPeers returns the literal addresses in Peers, and the addresses to which its DNS names were last resolved. Of
+// the resolved addresses it keeps only unicast ones that are not loopback addresses.
 func (c *Config) listedPeers() (list []netip.AddrPort) {
 	for _, peer := range c.Peers {
 		addr, name, _ := resolve.ParsePeer(peer, c.ReportPort) // it was validated

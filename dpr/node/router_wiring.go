@@ -37,9 +37,9 @@ type wiring struct {
 	takenOver  []string // the peers that this host has taken over, as of the checkpoint
 	isFinal    bool     // no router will adopt the flows
 
-	// guardedUntil is until when the rules of SuppressResets may drop new flows after a boot. The engine drops them, too,
-	// since BPF would redirect a peer's session before those rules see it. It is zero once the router knows its peers'
-	// sessions.
+	// guardedUntil is until when the rules of SuppressResets may drop new flows after a boot. Until then the engine
+	// also drops the new flows that may belong to a session on a peer, since BPF would redirect them before those rules
+	// see them. guardedUntil is zero once the router knows its peers' sessions.
 	guardedUntil time.Time
 
 	// The peers were last computed from these.
@@ -142,7 +142,7 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 }
 
 // withTakeovers adds the addresses that this host has taken over, or has just handed back, to the services that their
-// owners offer there.
+// owners offer there. It skips removed services. It changes services in place, and returns that slice.
 func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 	for i := range out.Peers {
 		p := &out.Peers[i]
@@ -161,8 +161,9 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 }
 
 // listHolds returns, for each address, until when the packets of unknown connections are held there, that is, dropped
-// instead of reset. It also returns the addresses whose hold ends now. An address without a hold has the zero time. Each
-// hold has a deadline in case this process dies, which is extended once in a period while the hold is needed.
+// instead of reset. An address without a hold has the zero time. released are the addresses whose hold ends now. A hold
+// has a deadline so that it ends even if this process dies. While the hold is needed, its deadline is extended once in
+// a report period.
 func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
 	add := func(addrs []netip.Addr, limit time.Duration) {
@@ -214,8 +215,9 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	return lost, err
 }
 
-// updatePeers computes w.peers again if anything has changed that they depend on. It notes an abort for the
-// frontends that no host has any more, and returns the connections whose serving host is gone.
+// updatePeers computes w.peers again if the setup, this host's addresses or the cluster's peers have changed, and then
+// marks the routes and the applied peers as outdated. It notes an abort for the frontends that no host has any more,
+// and returns the connections whose serving host is gone.
 func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 	reported, dead := listPeers(v.cluster)
 	isHostSame := s == w.setup && v.own == w.own
@@ -245,7 +247,8 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	return lost, nil
 }
 
-// applyPeers gives w.peers and w.routes to the components.
+// applyPeers gives w.peers and w.routes to the engine, the prober, the notifier and the tunnel. It stores them for the
+// datapath's next state, and sets peersChanged.
 func (w *wiring) applyPeers(s *setup, v *view) error {
 	all, routerCount := w.describePeers()
 	if err := w.engine.Control().SetPeers(all); err != nil {
@@ -265,7 +268,8 @@ func (w *wiring) applyPeers(s *setup, v *view) error {
 	return nil
 }
 
-// listNewlyGone returns the peers that have served connections until now, and are dead or not in next.
+// listNewlyGone returns the IDs of the peers in w.peers that were not dead so far, and are now in dead or missing from
+// next.
 func (w *wiring) listNewlyGone(next map[string]reports.Member, dead map[string]bool) map[string]bool {
 	gone := make(map[string]bool)
 	for id := range w.peers {
@@ -303,8 +307,9 @@ func (w *wiring) listOwnersAndOrphans(s *setup, next, reported map[string]report
 	return owners, slices.DeleteFunc(addrs, isKept)
 }
 
-// listPeers returns the hosts that the components must know. A host that is dead counts only while its addresses are taken
-// over, because the connections to those frontends go on.
+// listPeers returns, by ID, the peers that the engine and the datapath must know, and which of these are dead. A dead
+// peer is included only while it has a standby (cluster.Peer.HasStandby), because the connections to its frontends then
+// go on.
 func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[string]bool) {
 	peers = make(map[string]reports.Member, len(out.Peers))
 	dead = make(map[string]bool)
@@ -321,8 +326,9 @@ func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[s
 	return peers, dead
 }
 
-// sameWiring reports whether the components need no update when a peer changes from a to b. A restart needs
-// none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
+// sameWiring reports whether two reports of a peer agree in its addresses, and in the IDs, frontends and Full flags of
+// its services. The components then need no update. A restart of the peer needs no update either: if only the router
+// restarted, the flows continue; if the host rebooted, its kernel resets them.
 func sameWiring(a, b reports.Member) bool {
 	sameService := func(x, y reports.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
@@ -382,7 +388,8 @@ func (w *wiring) measureRoutes() map[string]route {
 	return routes
 }
 
-// routeMTU returns the MTU of the route to an address, in bytes. Only probes find out whether the path is narrower.
+// routeMTU returns the MTU of the kernel's route to an address, in bytes, or ethernetMTU if there is no usable route.
+// Only probes find out whether the path is narrower.
 func (w *wiring) routeMTU(to netip.Addr) int {
 	if mtu := w.parts.Network.RouteMTU(to); mtu >= minPathMTU {
 		return mtu
@@ -397,8 +404,9 @@ const ethernetMTU = 1500
 // tunnel.
 const minPathMTU = 68 + 64
 
-// describePeers returns the peers as the engine needs them. The first withRouters of them
-// have running routers.
+// describePeers returns the peers as the engine needs them. The first withRouters of them are not dead, so their
+// routers may be running. The dead peers follow. Addresses that a peer has taken over are listed with that peer, and
+// not with their owner.
 func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
 	var routers, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(w.peers)) {
@@ -441,8 +449,9 @@ func (w *wiring) giveToStandbys(peers []dpr.Peer) {
 	}
 }
 
-// moveFrontends moves the owner's addresses and their counterparts to its standby. An address that another peer has, too,
-// is only removed from the owner, since nobody takes such an address over.
+// moveFrontends moves the owner's addresses, and their entries in Counterparts, to its standby. An address that another
+// of the peers also has is removed from the owner but not given to the standby, since nobody takes such an address
+// over.
 func moveFrontends(owner, standby *dpr.Peer, peers []dpr.Peer) {
 	addrs := slices.Clone(owner.Addrs)
 	counterparts := slices.Clone(owner.Counterparts)
@@ -457,8 +466,10 @@ func moveFrontends(owner, standby *dpr.Peer, peers []dpr.Peer) {
 	standby.Counterparts = slices.Concat(standby.Counterparts, counterparts)
 }
 
-// findStandbys returns, by owner, the peer that has taken over its addresses. A claim does not count against an owner
-// that reports, nor against this host's own claim. A standby whose router is silent counts while it has no rival.
+// findStandbys returns, by the owner's ID, the ID of the peer whose report says that it has taken over the owner's
+// addresses. Such a claim is ignored if the owner is alive, if this host has a takeover of the owner itself, or if the
+// claimant is unreachable, dead or retired. Among several claimants, an alive one goes before one whose reports are
+// late.
 func findStandbys(out *cluster.Output) map[string]string {
 	standbys := make(map[string]string)
 	for i := range out.Peers {
@@ -478,7 +489,8 @@ func findStandbys(out *cluster.Output) map[string]string {
 	return standbys
 }
 
-// sharedMTUs returns the addresses that peers have, too, each with the least MTU of the tunnels to these peers.
+// sharedMTUs returns those of this host's frontends that some peers also have, each with the least MTU of the tunnels
+// to these peers.
 func (w *wiring) sharedMTUs() map[netip.Addr]int {
 	mtus := make(map[netip.Addr]int)
 	for id, m := range w.peers {

@@ -26,8 +26,8 @@ type Config struct {
 	Period time.Duration
 	// DeadAfter is the silence after which a host is dead, and its connections are reset.
 	DeadAfter time.Duration
-	// GracePeriod is how long packets wait for a peer that reports but does not sync, and how long a host that
-	// is back may take to start its router.
+	// GracePeriod is how long packets wait for a peer that reports but does not sync, and how long a host that is back
+	// may take to start its router. Other waits for a peer that may recover are derived from it, too.
 	GracePeriod time.Duration
 	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
 	TakeoverLimit time.Duration
@@ -48,13 +48,13 @@ type Input struct {
 	Members []reports.Member
 	// Events are what has happened since the last step, in order.
 	Events []Event
-	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those whose turn has
-	// come are in the Output.
+	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those that may start now are in
+	// Output.Requests. The Machine does not remember the rest, and ignores requests to unknown, dead or retired peers.
 	Wanted []Request
 	// Frontends are the addresses that clients dial at this host. LostAddrs are those of its addresses that it no
 	// longer has, perhaps with its node address.
 	Frontends, LostAddrs []netip.Addr
-	// Yielded are the addresses of other hosts that this one cannot proxy, mostly because another
+	// Yielded are the addresses of other hosts for which this host cannot answer in a takeover, mostly because another
 	// machine has claimed them.
 	Yielded []netip.Addr
 	// Joining says that this host may not have heard from all peers yet.
@@ -123,7 +123,8 @@ type Machine struct {
 	started time.Time
 	saved   time.Time // when Save was last set
 	out     *Output
-	// stall is the last interval in which a step was overdue: from the step before it until the socket was read.
+	// stall is the last interval in which this host ran late, so that messages may have waited in its socket. It lasts
+	// from the step before an overdue step until half a period after the overdue one.
 	stall struct{ from, to time.Time }
 
 	self      reports.Member // what this host's reports say, as far as that decides who is a failover peer
@@ -178,7 +179,9 @@ func (m *Machine) Step(in Input) *Output {
 	return m.out
 }
 
-// advanceClock sets the time of a step. It returns for how long this host has listened to its peers since the last one.
+// advanceClock sets the time of a step, and records a stall if the step is overdue. It returns for how long this host
+// has listened to its peers: the time since the last step, but at most pausePeriods periods. At the first step it
+// returns 0, and notes that another host may have claimed this host's addresses.
 func (m *Machine) advanceClock(now time.Time) (listened time.Duration) {
 	if m.started.IsZero() {
 		m.started = now

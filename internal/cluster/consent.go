@@ -12,8 +12,8 @@ const (
 	soundPings = 6
 )
 
-// hasConsent reports whether a takeover has the consent that it needs: either a peer has just said that it does not hear
-// the owner, or there is no peer that could be asked.
+// hasConsent reports whether a takeover has the consent that it needs: either a peer has said within half of the
+// GracePeriod that it does not hear the owner, or there is no peer that could be asked.
 func (m *Machine) hasConsent(owner *peer) bool {
 	isCurrent := m.since(owner.detector.secondedAt) < m.cfg.GracePeriod/2
 	// A peer that had taken over the owner before need not be asked. Its claim already shows that it did not hear the
@@ -31,13 +31,16 @@ func (m *Machine) mayConsent(p *peer) bool {
 	return m.since(p.lastReport) < m.cfg.GracePeriod || p.detector.responses < soundPings
 }
 
-// isAboutToTakeOver reports whether this host is the first failover peer, and waits only for its last ping. It asks for
-// consent meanwhile, so that asking costs no time.
+// isAboutToTakeOver reports whether this host is the owner's first failover peer, may take it over, and needs only one
+// more lost ping to find it unreachable. The caller then asks for consent already, so that asking does not delay the
+// takeover.
 func (m *Machine) isAboutToTakeOver(owner *peer) bool {
 	return owner.detector.lostPings == maxLostPings-1 && m.mayTakeOver(owner) && m.countAhead(&m.self, owner.Member) == 0
 }
 
-// askForConsent syncs with a few peers, and with the next ones if these do not help. Each response says whom its sender hears.
+// askForConsent requests a sync with up to maxAsked alive peers, and schedules a step in half a period. It skips the
+// peers that are stalled or have synced within the last period, so a later call asks the next ones. Each response says
+// which missing hosts its sender hears.
 func (m *Machine) askForConsent() {
 	m.wakeAt(m.now.Add(m.cfg.Period / 2))
 	asked := 0
@@ -54,9 +57,9 @@ func (m *Machine) askForConsent() {
 	}
 }
 
-// hearsAllBadly reports whether this host's own link seems to be bad: it was losing the owner's reports before the owner
-// fell silent, and it hears no other peer well. A peer that fell silent long before the owner is ignored, since it says
-// nothing about this host's link.
+// hearsAllBadly reports whether this host's own link seems to be bad, since it has lost many reports of every peer,
+// including the owner before it fell silent. A peer that fell silent a GracePeriod or more before the owner is ignored,
+// since it says nothing about this host's link.
 func (m *Machine) hearsAllBadly(owner *peer) bool {
 	isHeardWell := func(p *peer) bool {
 		return !p.heardBadly && owner.lastReceived.Sub(p.lastReceived) < m.cfg.GracePeriod

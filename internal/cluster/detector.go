@@ -13,8 +13,8 @@ import (
 const (
 	// maxLostPings is how many lost pings in a row make a host unreachable. Random loss rarely hits three.
 	maxLostPings = 3
-	// pausePeriods is the longest normal gap between two steps, and the longest loss of quorum that one late
-	// report explains, in periods.
+	// pausePeriods is a number of report periods with two uses. A longer gap between two steps, or a longer wait for a
+	// ping's result, means that this host has stalled. A longer loss of the quorum cannot be due to one late report.
 	pausePeriods = 4
 	// idlePeriods is the time, in report periods, between two requests that are not urgent: a failover peer's pings of a
 	// dead host, or syncs that only ask for a peer's records.
@@ -31,9 +31,9 @@ type detector struct {
 	firstLostPing   time.Time     // when the first of them was sent
 	responses       int           // responses in a row
 	lastPing        time.Time     // when the last ping that has ended was sent
-	lastResponse    time.Time     // the last response
-	respondingSince time.Time     // the first response since it was last unreachable
-	routerless      bool          // the last response said that its flows have ended with its router
+	lastResponse    time.Time     // when the last response arrived
+	respondingSince time.Time     // when the peer first responded since it was last unreachable
+	routerless      bool          // the last response was a refusal, and the peer's flows do not outlive its router
 	silence         time.Duration // how long this host has listened without a sign that the peer's flows go on
 	secondedAt      time.Time     // when the last sync was sent in which another peer said that it does not hear this one
 	dead            bool          // this host has declared it dead, or has first heard of it as dead
@@ -41,12 +41,12 @@ type detector struct {
 
 // A quorum says whether this host can tell a peer's failure from that of the network.
 type quorum struct {
-	lostSince    time.Time // since when there is none; zero while there is one
-	lastWithout  time.Time // the last step without one
-	lastLongLack time.Time // the last step at which it had long been without one
-	majority     int       // how many votes it needs
-	missingVotes int       // how many more it needs than the reports bring
-	gatewayUp    bool      // only the gateway gives this host its quorum: it has responded to the last ping
+	lostSince    time.Time // since when the quorum is lost; zero while it holds
+	lastWithout  time.Time // the last step without a quorum
+	lastLongLack time.Time // the last step at which the quorum had been lost for pausePeriods or longer
+	majority     int       // how many votes a quorum needs
+	missingVotes int       // majority minus the hosts that report on time, including this one; may be negative
+	gatewayUp    bool      // this host hears no peer, and has a quorum since the gateway answered its last ping
 	gatewayCall  call
 }
 
@@ -127,7 +127,8 @@ func (m *Machine) handleGateway(e *Event) {
 	}
 }
 
-// detectFailures sets the state of each peer. listened is the time since the last step.
+// detectFailures sets the state of each peer, and updates the quorum. It may declare peers dead, and retire them.
+// listened is the time since the last step for which this host was running.
 func (m *Machine) detectFailures(listened time.Duration) {
 	for _, p := range m.peers {
 		m.countSilence(p, listened)
@@ -154,7 +155,7 @@ func (m *Machine) countSilence(p *peer, listened time.Duration) {
 		p.calls[ProbeAddrs] = call{}
 		return
 	}
-	// If the result of a ping is overdue, it is this host that stalls.
+	// If the result of a ping is overdue, this host has stalled, so the time does not count as the peer's silence.
 	pinged := p.calls[Ping].sent
 	isPingOverdue := !pinged.IsZero() && m.since(pinged) > m.periods(pausePeriods)
 	if !isPingOverdue {
@@ -162,7 +163,9 @@ func (m *Machine) countSilence(p *peer, listened time.Duration) {
 	}
 }
 
-// checkSilence declares a missing peer dead, if it has been silent for long enough.
+// checkSilence declares a missing peer dead if it has been silent for DeadAfter, and is unreachable or has lost its
+// flows with its router. That needs a quorum. Without a quorum it clears the peer's lost pings instead, and after a
+// long lack of one also the peer's silence.
 func (m *Machine) checkSilence(p *peer) {
 	d := &p.detector
 	if d.dead {
@@ -232,8 +235,10 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
-// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is not a
-// failover peer, or if its router has just started.
+// presumedStateOf returns a peer's state in the light of other hosts' verdicts. A missing peer counts as Dead if any
+// host has declared it dead, unless pings show that it may still serve flows. A Suspect peer counts as Unreachable if
+// another host has taken it over. This host's own verdicts come later if it is not a failover peer, or if its router
+// has just started.
 func (m *Machine) presumedStateOf(p *peer) State {
 	d := &p.detector
 	mayServeFlows := !d.respondingSince.IsZero() && !d.routerless
@@ -276,9 +281,9 @@ func (m *Machine) countVotes() votes {
 	return v
 }
 
-// updateQuorum finds out whether this host hears most of the others. If it does not, the network must be the cause:
-// each side carries on, and neither acts for the other. A host that hears nobody may act if at most one voter is
-// absent and its gateway responds.
+// updateQuorum finds out whether this host hears a majority of the voting hosts, counting itself. Without a majority
+// the network may be split, so each side carries on, and neither acts for the other. There is one exception: if this
+// host hears no peer and at most one voter is absent, updateQuorum pings the gateway, whose response gives a quorum.
 func (m *Machine) updateQuorum() {
 	q := &m.quorum
 	v := m.countVotes()
@@ -300,8 +305,10 @@ func (m *Machine) updateQuorum() {
 	q.record(q.gatewayUp, m.now)
 }
 
-// hasSteadyQuorum reports whether the network worked when pings were lost, the first of them at a time. A quorum alone
-// does not prove that, since the hosts on the other side of a split become late one after another, and come back so.
+// hasSteadyQuorum reports whether the network has worked since firstLoss, the time at which the first of a peer's lost
+// pings was sent. For that, a majority must have been heard since then, or the gateway must give the quorum. Besides,
+// no long lack of a quorum may have ended just now. The present quorum alone proves nothing, since the hosts on the
+// other side of a split become late one after another, and also come back one after another.
 func (m *Machine) hasSteadyQuorum(firstLoss time.Time) bool {
 	// After a long outage, ARP may need a second to find a host again, and its next report takes a period.
 	if m.since(m.quorum.lastLongLack) < m.periods(pausePeriods) {

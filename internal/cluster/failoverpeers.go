@@ -17,7 +17,8 @@ import (
 // Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more
 // than three may take themselves for failover peers.
 
-// maxFailoverPeers is the number of a host's failover peers. So two of them can fail together with it.
+// maxFailoverPeers is the number of a host's failover peers. With three, one remains if two fail together with the
+// host.
 const maxFailoverPeers = 3
 
 // isFailoverPeer reports whether a candidate is one of an owner's failover peers, or would be if it reported.
@@ -35,7 +36,8 @@ func (m *Machine) isAble(candidate, owner *reports.Member) bool {
 	return isWilling(candidate, owner) && m.cfg.SameLink(owner, candidate)
 }
 
-// isWilling reports whether a candidate has taken over an owner, or would begin to.
+// isWilling reports whether a candidate's report says that it has taken over an owner, or that it allows takeovers and
+// has fewer than MaxTakeovers.
 func isWilling(candidate, owner *reports.Member) bool {
 	if len(candidate.Takeovers) > 0 && slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID)) {
 		return true
@@ -138,8 +140,9 @@ func (m *Machine) describeSelf(in *Input) reports.Member {
 	return self
 }
 
-// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its failover peers tell all hosts. Any
-// other host tells only the failover peers, and only if tellsFailoverPeers says that they may not know it yet.
+// spreadDeparture marks the peers that a sync must tell that the host gone is dead or has left. If this host is one of
+// gone's failover peers, it marks all peers. Otherwise it marks only gone's failover peers, and only if
+// tellsFailoverPeers is set, which says that they may not know it yet.
 func (m *Machine) spreadDeparture(gone *peer, tellsFailoverPeers bool) {
 	tellsAll := m.isFailoverPeer(&m.self, gone.Member)
 	for _, p := range m.peers {

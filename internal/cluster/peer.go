@@ -13,19 +13,20 @@ import (
 type State uint8
 
 const (
-	// Alive means that its reports are on time.
+	// Alive means that the peer's reports are on time.
 	Alive State = iota
-	// Silent means that they are not, but its kernel responds to pings. Its router may be down for days while
-	// its connections go on.
+	// Silent means that the peer's reports are late, but its kernel responds to pings. Its router may be down for days
+	// while its connections go on.
 	Silent
-	// Suspect means that the last ping was lost, or that there has been none yet.
+	// Suspect means that the peer's reports are late, and that the last ping was lost or there has been none yet.
 	Suspect
-	// Unreachable means that several pings in a row were lost. Its addresses may be taken over.
+	// Unreachable means that several pings in a row were lost. The peer's addresses may be taken over.
 	Unreachable
-	// Dead means that this has lasted for so long that its connections are reset.
+	// Dead means that the peer has shown no sign of serving its flows for DeadAfter, so its connections are reset.
+	// Either it is unreachable, or it has no router and its flows have ended with the last one.
 	Dead
-	// Left means that it is gone for good: it has said so, an operator has, or it has been dead for the
-	// TakeoverLimit. Its addresses are left alone.
+	// Left means that the peer is gone for good: it has said so, an operator has retired it, or it is dead and has
+	// shown no sign of life for the TakeoverLimit. Its addresses are not taken over.
 	Left
 )
 
@@ -40,8 +41,8 @@ type Peer struct {
 	*reports.Member
 	// State hides Member.State, which says only whether it may get new connections.
 	State State
-	// Presumed is State, unless other hosts have come to a worse verdict that this host's pings do not contradict. It is
-	// for people: only State may decide anything.
+	// Presumed is State, unless other hosts have come to a worse verdict that this host's pings do not contradict. It
+	// is only for display to operators. Decisions must use State.
 	Presumed State
 	// Reporting says that Member is among the input's Members.
 	Reporting bool
@@ -49,7 +50,8 @@ type Peer struct {
 	LastReport time.Time
 	// HasStandby says that some host has taken over its addresses, had them a moment ago, or may be about to.
 	HasStandby bool
-	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
+	// SyncFailed says that syncs with the peer have failed for longer than the GracePeriod. So this host no longer
+	// holds the packets of unknown flows for that peer's sake.
 	SyncFailed bool
 	// SyncSlow says that SyncFailed is set, and that the last sync reached the peer but timed out.
 	SyncSlow bool
@@ -58,7 +60,8 @@ type Peer struct {
 	// HandedBack lists the addresses that this host has just given back to it, and whose packets may still come here.
 	// Known flows are forwarded as before. Any other flow may be one that the peer has redirected here.
 	HandedBack []netip.Addr
-	// Far says that it is at another site, by the last Input that has named it, here or in an earlier router.
+	// Far says that the peer is at another site. The value is from the last Input that has named the peer, or else from
+	// this host's previous router.
 	Far bool
 	// NearUntil is until when probes have ruled out that the peer is at another site. The machine only stores it for later
 	// probes.
@@ -81,7 +84,7 @@ type peer struct {
 	reporting    bool      // Member is among the input's Members
 	timely       bool      // it is reporting, and its last report is not late
 	far          bool      // it is at another site
-	nearUntil    time.Time // until when probes have ruled that out
+	nearUntil    time.Time // until when probes have ruled out that it is at another site
 	heardBadly   bool      // many of its reports were lost before the last one that came here
 	lossy        bool      // its path has lost many probes at some time since its last timely report
 	pinned       bool      // the flows that it serves for others outlive its router
@@ -103,7 +106,7 @@ type peer struct {
 // isMissing reports whether a peer's reports are late, although it has not left.
 func (p *peer) isMissing() bool { return p.state != Alive && p.state != Left }
 
-// A savedState is what makes a peer's record worth saving again when it changes.
+// A savedState has the facts about a peer whose change sets Output.Save, so that the next router learns of it.
 type savedState struct {
 	state      State
 	phase      Phase
@@ -174,7 +177,8 @@ func (m *Machine) observeMembers(members []reports.Member) {
 	})
 }
 
-// observeMember stores a peer's latest report, notes whether it is on time, and schedules a step for when it would be late.
+// observeMember stores a peer's latest report, notes whether it is on time, and schedules a step for when it would be
+// late. It ignores a late report if another host's record has already brought a much later one.
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	reported := m.now.Add(-member.Age)
 	lateAfter := m.lateAfter(member)
@@ -182,7 +186,7 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	if p.timely {
 		m.wakeAt(reported.Add(lateAfter + time.Millisecond))
 	} else if p.lastReport.Sub(reported) > lateAfter {
-		return // a peer's record has a later report
+		return // another host's record has already brought a later report of this peer
 	}
 	if !sameDescription(p.Member, member) {
 		m.out.Save = true
@@ -206,8 +210,9 @@ func (m *Machine) observeLoss(lossy []string) {
 	}
 }
 
-// earliestArrival returns when a message that was read at a time may have arrived. After a stall it may have
-// waited in the socket, while a host that it speaks of has left.
+// earliestArrival returns the earliest time at which a message may have arrived, given when it was read. That is the
+// start of this router's last stall if the message was read within that stall, and otherwise the time read. During a
+// stall the message may have waited in the socket, while a host that it speaks of has left.
 func (m *Machine) earliestArrival(read time.Time) time.Time {
 	if read.After(m.stall.from) && read.Before(m.stall.to) {
 		return m.stall.from
@@ -215,7 +220,8 @@ func (m *Machine) earliestArrival(read time.Time) time.Time {
 	return read
 }
 
-// recordReport records that a peer has reported at a time.
+// recordReport records that a peer has reported at a time. If that is clearly after the peer's retirement, the peer has
+// rejoined, and is no longer retired.
 func (m *Machine) recordReport(p *peer, at time.Time) {
 	p.lastReport = latest(p.lastReport, at)
 	p.lastSeen = latest(p.lastSeen, at)

@@ -24,7 +24,7 @@ const (
 	// says when they are needed.
 	QueryFlows
 	FetchHoldings
-	// PingGateway tells a host that hears nobody whether the network works.
+	// PingGateway asks the default gateway, so that a host that hears no peer learns whether its own network works.
 	PingGateway
 	// Verify asks the host that a Report names whether it runs the router that the report is from.
 	Verify
@@ -64,17 +64,17 @@ type Event struct {
 	OK bool
 	// Refused says for Ping that no router runs there, and for Verify that another one does.
 	Refused bool
-	// IsSlow says for a Sync that it has reached the peer, which has not responded in time.
+	// IsSlow says for a Sync that the request has reached the peer, but that the peer has not responded in time.
 	IsSlow bool
 	// Pinned says for Verify that the flows that the host serves for others outlive its router.
 	Pinned bool
-	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
-	// is there, although nothing else gets through.
+	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. For ProbeAddrs, OK says that the owner's
+	// kernel seems to be up, since some of its addresses are in use.
 	FreeAddrs []netip.Addr
 	// Records are those of Sync, PeerRecords and Inherit.
 	Records []Record
-	// Hears says for Sync whether the peer hears the hosts that are late according to this host's records. It lacks those
-	// of which the peer cannot tell.
+	// Hears says for Sync, by ID, whether the peer hears the hosts that are late according to this host's records. A
+	// host has no entry if the peer cannot tell.
 	Hears map[string]bool
 }
 
@@ -130,7 +130,8 @@ func (m *Machine) countCalls() {
 
 func (m *Machine) isInFlight(c *call) bool { return !c.sent.IsZero() && m.since(c.sent) < c.timeout }
 
-// startCall reports whether a request may be sent now, and notes it if so.
+// startCall marks a call as in flight, and reports whether it did. It does not if the call is in flight already, or if
+// its notBefore is still to come. In the latter case it schedules a step for that time.
 func (m *Machine) startCall(c *call) bool {
 	if m.isInFlight(c) {
 		return false
@@ -153,8 +154,9 @@ func (c *call) endCall(e *Event) bool {
 	return true
 }
 
-// backOff doubles the pause before the next request after a failure, and ends it after a success. The pause
-// begins when the request has ended, so that retries cannot keep a slow host busy.
+// backOff sets the pause before the next request after a failure. The pause is half a period at first, and doubles with
+// each failure in a row, up to maxBackoff periods. A success resets the count of failures. The pause begins when the
+// request has ended, so that retries cannot keep a slow host busy.
 func (m *Machine) backOff(c *call, ok bool) {
 	if ok {
 		c.failures = 0
@@ -202,7 +204,8 @@ func (m *Machine) handleResult(p *peer, e *Event) {
 		m.handleProbe(p, e)
 	default:
 		m.backOff(&p.calls[e.Kind], e.OK)
-		// Syncs go on until one succeeds, so operators learn of a closed port before a failover needs it.
+		// A failed query or fetch counts as a failed sync. Syncs then go on until one succeeds, so operators learn of a
+		// closed port before a failover needs it.
 		if !e.OK && p.sync.failingSince.IsZero() {
 			p.sync.failingSince = m.now
 		}

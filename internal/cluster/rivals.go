@@ -16,12 +16,13 @@ import (
 
 // A rivalry is what this host remembers of a peer's takeovers.
 type rivalry struct {
-	// incarnation and handovers are from its last timely report, and checkedAt is when that was last looked at. Until
-	// there is such a report, incarnation is from a record, or 0.
+	// incarnation and handovers are from the peer's last timely report, and checkedAt is when checkReportOf last ran
+	// for the peer. Until there is a timely report, incarnation is from a record, or 0.
 	incarnation uint64
 	handovers   uint32
 	checkedAt   time.Time
-	// isUnheard says that the peer is late, and was a rival at some time since. It may have the addresses by now.
+	// isUnheard says that the peer's reports are late, and that it was a rival at some time since they became late. So
+	// it may have taken over this host's addresses by now.
 	isUnheard bool
 }
 
@@ -37,8 +38,9 @@ func (m *Machine) checkRivals() {
 	}
 }
 
-// detectConflicts notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
-// begin there until it stops.
+// detectConflicts notices if a live peer claims this host's addresses, or some that this host has taken over. Flows may
+// begin at that peer until the conflict ends. So this host syncs again and announces its addresses when the conflict
+// begins, once a period while it lasts, and when it ends.
 func (m *Machine) detectConflicts() {
 	conflict := m.anyPeer(func(rival *peer) bool {
 		if rival.state != Alive || len(rival.Takeovers) == 0 {
@@ -89,8 +91,9 @@ func (m *Machine) checkReportOf(p *peer) {
 	*r = rivalry{incarnation: p.Incarnation, handovers: p.Handovers, checkedAt: m.now}
 }
 
-// checkAbsenceOf notes that a late peer is a rival, which may have this host's addresses by now. If packets cease to wait
-// for that peer before it is back, it is assumed to have had them.
+// checkAbsenceOf notes whether a late peer is a rival, which may have this host's addresses by now. If this host stops
+// holding packets for such a rival (see holdsFor) before the rival is back, it assumes that the rival has had the
+// addresses, and calls suspectClaim.
 func (m *Machine) checkAbsenceOf(p *peer) {
 	r := &p.rivalry
 	switch {
@@ -106,8 +109,8 @@ func (m *Machine) checkAbsenceOf(p *peer) {
 func (m *Machine) isRival(p *peer) bool {
 	mayTake := func(owner *reports.Member) bool {
 		if !m.quorum.holds() {
-			// Without a quorum, this host may be in a minority with the failover peers that it hears. So any peer that is
-			// able to take over counts.
+			// Without a quorum, this host and the failover peers that it hears may be the minority of a split cluster.
+			// So any peer that is able to take over counts, even if it is no failover peer.
 			return m.isAble(p.Member, owner)
 		}
 		return m.isAbleFailoverPeer(p.Member, owner)

@@ -9,10 +9,10 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// A host does not know all flows at its addresses after it has started, after it was cut off, or when it takes
-// over from another. The serving hosts know them, so it syncs with those. There is one rule: a sync counts only
-// if it was sent after the last moment at which a flow could begin unnoticed. Until there is such a sync with
-// each peer, packets of unknown flows are held, and their senders repeat them.
+// A host does not know all flows at its addresses after it has started, after it was cut off, or when it takes over
+// from another host. The serving hosts know those flows, so the host syncs with its peers. There is one rule: a sync
+// counts only if it was sent after the last moment at which a flow could begin unnoticed. Until there is such a sync
+// with each peer, packets of unknown flows are held: they are dropped instead of reset, and their senders repeat them.
 
 // settlePeriods is how many report periods are allowed for the handshakes that were under way when a sync became necessary.
 // After that time each peer is synced with a second time, to learn of those connections.
@@ -28,11 +28,11 @@ type flowSync struct {
 	dirtyAt time.Time // when a flow could last begin unnoticed, on any peer
 	// conflict says that at dirtyAt a peer claimed this host's addresses, or some that this host has taken over.
 	conflict  bool
-	claimedAt time.Time // when another host may last have had them, without this one hearing its claim
+	claimedAt time.Time // when another host may last have had this host's addresses, by a claim that was missed
 	// holdUntil is until when packets of unknown flows are dropped instead of reset, since a rival has just returned.
 	holdUntil    time.Time
 	lastFlows    time.Time // the latest of the peers' lastFlows
-	offlineSince time.Time // since when it lacks its node address; zero while it has it
+	offlineSince time.Time // since when this host lacks its node address; zero while it has the address
 
 	patience time.Duration // SyncPatience, with the travel time
 }
@@ -58,7 +58,7 @@ func (m *Machine) stepSync(in *Input) {
 		m.sync.offlineSince = m.now
 	}
 	addrs := slices.Clip(in.Frontends)
-	var owed []netip.Addr // the addresses that are taken over from an owner that may be back for its flows
+	var owed []netip.Addr // the addresses taken over from owners that may yet return to their flows
 	for _, p := range m.peers {
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
@@ -103,7 +103,8 @@ func (m *Machine) stepSync(in *Input) {
 	}
 }
 
-// pauseSyncs forgets the failures of syncs with a peer that cannot be synced with anyway.
+// pauseSyncs clears the backoff and the failingSince of syncs with a peer that cannot be synced with anyway. It clears
+// failed only if the peer is Unreachable or worse.
 func (p *peer) pauseSyncs() {
 	p.sync.failingSince = time.Time{}
 	if p.state >= Unreachable {
@@ -131,12 +132,14 @@ func (m *Machine) isStalled(p *peer) bool {
 // settledAt returns when the handshakes have ended that were under way at dirtyAt.
 func (m *Machine) settledAt() time.Time { return m.sync.dirtyAt.Add(m.periods(settlePeriods)) }
 
-// isSynced reports whether all flows that a peer serves for this host are known.
+// isSynced reports whether all flows that a peer serves for this host are known. That needs a successful sync of flows
+// that was sent no earlier than settledAt, and no earlier than the peer's router was first heard.
 func (m *Machine) isSynced(p *peer) bool {
 	return !p.sync.lastFlows.Before(latest(m.settledAt(), p.sync.startedAt))
 }
 
-// syncWith requests the sync that is due with a peer.
+// syncWith requests a sync with a peer, if one is due. The sync asks for the flows at addrs if this host may lack some,
+// or if requests to the peer are failing. Otherwise it only exchanges records.
 func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	s := &p.sync
 	isSynced := m.isSynced(p)
@@ -158,8 +161,8 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	}
 }
 
-// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only
-// failover peers are asked.
+// needsRecordsOf reports whether this host should sync with a peer just to get its records. For a lost quorum and for
+// this host's own takeovers, only failover peers are asked, since a few peers are as good as all.
 func (m *Machine) needsRecordsOf(p *peer) bool {
 	// The peer may have seen hosts die whose votes this one still counts.
 	if m.hasLongLackedQuorum() && m.isFailoverPeer(p.Member, &m.self) {
@@ -188,8 +191,10 @@ func (m *Machine) mayWitness(p *peer) bool {
 	})
 }
 
-// reclaimAddrs makes the network bring this host's packets here again, if another host may have attracted them. A
-// successful sync shows that the network works. sent is when that sync was sent.
+// reclaimAddrs is called after a successful sync of flows, which shows that the network works. sent is when that sync
+// was sent. After the first such sync since claimedAt, reclaimAddrs sets the output's Reroute and Announce, since
+// another host may have attracted this host's packets. It sets Announce once more after the first sync that was sent
+// settlePeriods later.
 func (m *Machine) reclaimAddrs(sent time.Time) {
 	s := &m.sync
 	isFirstSince := func(t time.Time) bool { return s.lastFlows.Before(t) && !sent.Before(t) }
@@ -233,9 +238,11 @@ func (m *Machine) holdsFor(p *peer) bool {
 	return mayServeFlows && maySyncSoon
 }
 
-// holdsDatagramsFor reports whether the UDP clients of an owner that this host has taken over wait for a peer. That peer
-// may serve their sessions, and has not listed them, perhaps since its router is restarting. That includes a
-// routerless peer, whose next router may restore them in user space. The sessions of an unreachable peer move anyway.
+// holdsDatagramsFor reports whether new UDP flows at the addresses of an owner, which this host has taken over, must
+// wait for the peer p. They wait if p may serve their sessions and has not listed its flows since the takeover began,
+// perhaps because its router is restarting. They also wait for a peer whose flows have ended with its router, since its
+// next router may restore them in user space. They do not wait for an unreachable peer, whose sessions move anyway. The
+// wait ends choice.MaxHold after the owner's last sign of life.
 func (m *Machine) holdsDatagramsFor(p, owner *peer) bool {
 	// The wait begins with the owner's failure, so that the restarts of a standby cannot prolong it.
 	if owner.takeover.Phase == Idle || m.since(owner.lastSeen) >= choice.MaxHold {

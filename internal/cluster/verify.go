@@ -13,7 +13,8 @@ import (
 // have left, moved or restarted. So a report of a new host, address or router counts only after the host at
 // that address has confirmed it.
 
-// MaxVerifications bounds how many reports are verified at once. Others wait for their next report.
+// MaxVerifications bounds how many reports are verified at once. Further reports are ignored, so their hosts are
+// verified when they report again.
 const MaxVerifications = 1024
 
 // A routerID names one run of a router. It is the part of a report that needs verifying.
@@ -36,12 +37,12 @@ type verifier struct {
 type verification struct {
 	started  time.Time
 	latest   *reports.Report // the last report that has come from the router
-	received time.Time       // when that has come
+	received time.Time       // when latest has come
 }
 
 // LatestReport returns the last report of the router that a Verify event is about, and when it came. Call it before the
-// Step that gets the event. Verifying a distant host takes several periods, so by the report of the request, the host
-// would be silent as soon as it has joined.
+// Step that gets the event. Verifying a distant host takes several periods. So if the host joined with the report that
+// began the verification, it would count as late at once.
 func (m *Machine) LatestReport(e *Event) (_ reports.Report, received time.Time) {
 	if open := m.verifier.inFlight[routerOf(e.Report)]; open != nil {
 		return *open.latest, open.received
@@ -80,12 +81,14 @@ func (m *Machine) startVerification(e *Event) {
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
 }
 
-// duplicateIDPeriods is how long an inherited peer has to report, before its ID may be at another address. A load
-// table waits as long for the hosts that it knows.
+// duplicateIDPeriods is for how many report periods after its start a router reserves the ID of an inherited peer for
+// that peer's node address. An inherited peer is one that the previous router knew. A load table waits as long for the
+// hosts that it knows.
 const duplicateIDPeriods = 10
 
-// mayBeDuplicateID reports whether a report may be from a second host with a peer's ID, which a new load table
-// cannot tell.
+// mayBeDuplicateID reports whether a report may be from a second host that uses a peer's ID. That is so if the previous
+// router knew the ID at another node address, and this router has run for less than duplicateIDPeriods. This router's
+// load table is new, and cannot detect such a duplicate itself.
 func (m *Machine) mayBeDuplicateID(router routerID) bool {
 	p := m.findPeer(router.id)
 	if p == nil || !p.inherited {

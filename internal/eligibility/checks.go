@@ -15,15 +15,16 @@ const (
 // isHealthy reports whether the server counts as healthy. It still does after a few timeouts.
 func (c Check) isHealthy() bool { return c <= CheckSlow }
 
-// excludeTimeouts excludes the hosts whose checks time out. If most do, it excludes none.
+// excludeTimeouts excludes the hosts whose checks keep timing out. It excludes none if fewer than half of the eligible
+// hosts pass their checks in time, and this host is not among those that do.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
-// others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
-// least half of the candidates pass in time. Slow ones are not among them: by the time they are
-// excluded too, their queues would be seconds long.
+// others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at least half
+// of the eligible hosts pass in time. A host with CheckSlow does not count as passing: by the time it is excluded too,
+// its queue would be seconds long.
 //
-// The panic threshold does not apply on a host whose own server passes in time: that host excludes all peers whose checks
-// time out. Those may hang, and it gets no more clients of its own than it would without a cluster.
+// The panic threshold does not apply on an eligible host whose own server passes in time: that host excludes all peers
+// whose checks time out. Those peers may hang, and the host keeps no more clients than it would without a cluster.
 func excludeTimeouts(hosts []Host, verdicts []Verdict) {
 	var candidates, prompt int
 	isPromptHere := false

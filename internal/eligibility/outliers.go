@@ -32,17 +32,17 @@ const (
 	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan.
 	minWindowConns = 3
 	minWindowSpan  = 400 * time.Millisecond
-	// So few failures may be chance, so they count as evidence only for minEvidenceTime. Each further failure in a row
-	// doubles that time. No sample counts for longer than maxWindow.
+	// minWindowConns failures in a row may be chance, so they count as evidence only for minEvidenceTime. Each further
+	// failure in a row doubles that time. No sample counts for longer than maxWindow.
 	minEvidenceTime = 2 * time.Second
 	maxWindow       = time.Minute
-	// If no connection ends at the other servers, monitors may be all that ends here. So the first failures must then
-	// come within maxFirstSpan.
+	// If no connection ends at the other servers, those that end here may all come from monitoring tools. So in that
+	// case the failures that begin an ejection must all lie within the last maxFirstSpan.
 	maxFirstSpan = 5 * time.Second
 	// reportLag is how long it takes until a peer's first connections show in the Stats that this host has of it.
 	reportLag = 1500 * time.Millisecond
-	// A connection is quick if the others' last durationRatio times as long. Once the server is ejected,
-	// ejectedDurationRatio is enough, or one error that a busy host sends late would bring all clients back.
+	// A connection is quick if the baseline's Duration is more than durationRatio times as long. Once the server is
+	// ejected, ejectedDurationRatio is enough. Otherwise one error that a busy host sends late would end the ejection.
 	durationRatio        = 10
 	ejectedDurationRatio = 2
 	// maxDuration caps the durations that are compared, since the ends of long connections may be missed.
@@ -82,9 +82,9 @@ func (e Ejection) Reason() Reason {
 
 // Stats describe a server's recent connections. They are zero if too few have ended lately.
 type Stats struct {
-	// Duration is a duration that three quarters of them reach.
+	// Duration is the first quartile of the connections' durations: three quarters last at least that long.
 	Duration time.Duration
-	// Bytes is the median length of their replies; 0 if a quarter get none.
+	// Bytes is the median length of the replies. It is 0 if at least a quarter of the connections get no reply.
 	Bytes uint32
 }
 
@@ -99,7 +99,8 @@ type OutlierDetector struct {
 
 	// baseline is what the server is compared with. It is zero if there is no other healthy server.
 	baseline Stats
-	// isDisputed says that the baseline is poolsStats, although some other servers have real Stats.
+	// isDisputed says that the baseline is the assumed poolsStats, although some other servers have reported real
+	// Stats.
 	isDisputed bool
 	// pooledSince is since when some other host has had many connections but no Stats, as a server with connection pools
 	// has. After reportLag, such hosts count with poolsStats.
@@ -146,9 +147,9 @@ func (d *OutlierDetector) trim(l sampleList) sampleList {
 
 func (d *OutlierDetector) ageOf(s timedSample) time.Duration { return d.lastAdd.Sub(s.added) }
 
-// AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that
-// were served, and requests as ones that were not, but only while the server is silent to all. So requests that
-// deserve no reply cannot make a server look bad that has real clients.
+// AddDatagrams replaces Add for a UDP service, whose firewall no handshake tests. A reply counts as a connection that
+// was served. A request counts as a connection without a reply after replyTimeout, but only if the server has replied
+// to nobody for quietTime. So requests that deserve no reply cannot eject a server that has real clients.
 func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time) {
 	d.isUDP = true
 	var ends []evidence.Sample
@@ -179,7 +180,8 @@ func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time)
 // Ejection returns the verdict of the last Add.
 func (d *OutlierDetector) Ejection() Ejection { return d.ejection }
 
-// Stats returns what other servers are compared with.
+// Stats returns the statistics of this server's latest connections, from which peers choose their baselines. They are
+// zero if fewer than minStatsSamples connections have ended lately.
 func (d *OutlierDetector) Stats() Stats {
 	var ends []evidence.Sample
 	for _, s := range slices.Backward(d.all) {
@@ -193,8 +195,9 @@ func (d *OutlierDetector) Stats() Stats {
 	if len(ends) < minStatsSamples {
 		return Stats{}
 	}
-	// A server is suspected only of what is rare at the others. If they have both kinds of connections, it
-	// would now and then have a series of the worse kind by chance.
+	// Peers use these Stats as their baseline, and should be suspected only of what is rare here. So the Stats describe
+	// the worse quarter of the connections. If such connections are common, any server has a series of them now and
+	// then by chance.
 	oftenSendsNothing := quantile(ends, firstQuartile, bytesOf) == 0
 	if oftenSendsNothing {
 		return Stats{Duration: quantile(ends, firstQuartile, durationOf)}
@@ -206,14 +209,15 @@ func (d *OutlierDetector) Stats() Stats {
 	}
 }
 
-// durationOf returns a connection's duration for the Stats. It is never 0, which would mean that there are none.
+// durationOf returns a connection's duration for the Stats, at most maxDuration. It is never 0, since a Duration of 0
+// means that a server has no Stats.
 func durationOf(s evidence.Sample) time.Duration {
 	return min(max(s.Duration, time.Microsecond), maxDuration)
 }
 
 func bytesOf(s evidence.Sample) uint32 { return s.Bytes }
 
-// The values of quantile's parts.
+// The values for the argument parts of quantile.
 const (
 	lowerMedian   = 2
 	firstQuartile = 4
@@ -268,7 +272,8 @@ func (d *OutlierDetector) judge() Ejection {
 		return NotEjected
 	}
 
-	// An idle host may have no other clients than monitors, and these must not outweigh a trial that succeeds.
+	// An idle host's own clients may all be monitoring tools. Their failures must not eject the server while redirected
+	// connections succeed.
 	latestRedirected := d.latest(d.redirected, 1)
 	if !latestRedirected.mostlyFails(f) {
 		return NotEjected
@@ -289,7 +294,9 @@ type failure struct {
 
 func (f failure) isQuick(s evidence.Sample) bool { return s.Duration < f.maxQuick }
 
-// matches reports whether a connection has got no reply at all, or the error at once.
+// matches reports whether a connection has failed in the way that f describes. If f.reply is 0, the connection must
+// have got no reply. Otherwise it must have ended quickly with a reply of about that length, and with mustClose the
+// server must have closed it.
 func (f failure) matches(s evidence.Sample) bool {
 	if f.reply == 0 {
 		return s.Bytes == 0
@@ -300,8 +307,9 @@ func (f failure) matches(s evidence.Sample) bool {
 	return f.isQuick(s) && isSimilar(s.Bytes, f.reply)
 }
 
-// isRecent reports whether the server's last connections are still evidence. An ejected server may get none for a while.
-// Three failures in a row count for 2 s after the last one, four for 4 s, and so on up to maxWindow.
+// isRecent reports whether the server's last connection has ended recently enough to justify an ejection. An ejected
+// server may get no connections for a while. The limit is 2 s for up to three failures in a row, 4 s for four, and so
+// on up to maxWindow.
 func (d *OutlierDetector) isRecent(f failure) bool {
 	var lastEnd time.Time
 	inARow := 0
@@ -322,7 +330,7 @@ func (d *OutlierDetector) isRecent(f failure) bool {
 	return d.lastAdd.Sub(lastEnd) < evidenceTime
 }
 
-// isSimilar reports whether two replies have about the same length. A reply is never like none.
+// isSimilar reports whether two reply lengths are about the same. A length of 0, for no reply, is similar only to 0.
 func isSimilar(a, b uint32) bool {
 	if a == 0 || b == 0 {
 		return a == b
@@ -339,7 +347,8 @@ type window struct {
 	since time.Time         // when its first sample was added
 }
 
-// latest returns the shortest window of a list that spans minWindowSpan and has n ends, or an empty one.
+// latest returns the newest samples of a list: all of the last minWindowSpan, and older ones until n connections have
+// ended, not counting aborted ones. If the list has fewer than n such ends, the window is empty.
 func (d *OutlierDetector) latest(l sampleList, n int) (w window) {
 	isEjected := d.ejection != NotEjected
 	for _, s := range slices.Backward(l) {
@@ -368,7 +377,8 @@ func (d *OutlierDetector) latest(l sampleList, n int) (w window) {
 	return w
 }
 
-// mostlyFails reports whether three quarters of a window's connections have failed. For an empty window it is false.
+// mostlyFails reports whether at least three quarters of a window's ended connections match f. If most of them have
+// ended quickly, the connections that are still open count, too, as successes. For an empty window it is false.
 func (w window) mostlyFails(f failure) bool {
 	var failed, quick int
 	for _, s := range w.ends {
@@ -379,7 +389,8 @@ func (w window) mostlyFails(f failure) bool {
 			quick++
 		}
 	}
-	// If a server fails at once, a connection that stays open speaks for it. If it hangs, all stay open for a while.
+	// If a server seems to fail at once, an open connection is evidence that it works. If it seems to hang, an open
+	// connection proves nothing, since the failing ones also stay open for a while.
 	total := len(w.ends)
 	mostEndQuickly := 2*quick > total
 	if mostEndQuickly {
@@ -393,16 +404,18 @@ const unknownReply = math.MaxUint32
 
 // These stand in for the Stats of a server at which no connection has ended lately.
 var (
-	// A server whose connections stay open, as in a database's pools. Beside it, a connection that ends within 25 ms is
-	// quick. A longer time would take in young connections that a server closes when it reloads.
+	// poolsStats stands for a server whose connections stay open, as in a database's pools. With this baseline, a
+	// connection that ends within 25 ms is quick. A longer time would take in young connections that a server closes
+	// when it reloads.
 	poolsStats = Stats{Duration: durationRatio * 25 * time.Millisecond, Bytes: unknownReply}
-	// A server that is idle, or has only just got its first clients. It is only assumed to reply. Beside it, no connection
-	// is quick, so a server can be ejected only for sending nothing.
+	// idleStats stands for a server that is idle, or has only just got its first clients, and is merely assumed to
+	// reply. With this baseline no connection is quick, so a server can be ejected only for sending nothing.
 	idleStats = Stats{Bytes: unknownReply}
 )
 
-// CompareWith sets what the server is compared with from now on: a typical one of the other healthy servers. self is
-// its host, and hosts are all of the service. Ejected servers count too, or one ejection would lead to the next.
+// CompareWith sets the baseline for later calls of Add: the Stats of a typical one of the other healthy servers. self
+// is the host of the judged server, and hosts are all hosts of the service. Ejected servers count too, or one ejection
+// would lead to the next.
 func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 	var known []Stats
 	var pooled, idle int // the servers without Stats
@@ -411,8 +424,8 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 		if !h.isComparableWith(self) {
 			continue
 		}
-		// The other server need not have more connections than this one. If this one is full, it falls behind only when
-		// it is too late.
+		// The other server needs only more than half of this server's connections, and not more than all of them. If this
+		// server is full, its count falls below the other's only when it is too late.
 		hasManyConns := h.Conns > max(self.Conns/2, 1)
 		switch {
 		case h.Stats.Duration > 0:
@@ -446,15 +459,17 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 	d.isDisputed = hasRealStats && d.baseline == poolsStats
 }
 
-// isComparableWith reports whether a host has another healthy server, which should behave like that of self.
+// isComparableWith reports whether h's server can be a baseline for that of self. h must be another host that passes
+// its check, is neither joining, draining, stale nor without weight, and has the same Backup place as self.
 func (h *Host) isComparableWith(self *Host) bool {
 	isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
 	hasSameRole := h.Backup == self.Backup // a backup may only serve an error page
 	return h.ID != self.ID && isHealthy && hasSameRole
 }
 
-// upperMedian returns the Stats of a typical server. Of two it takes the one that looks less like a failure, so that
-// two servers which fail alike do not excuse each other.
+// upperMedian sorts list in place, and returns its median. Servers that do not reply come first, and then the order is
+// by Duration. Of two middle elements it takes the later one, which looks less like a failure, so that two servers
+// which fail alike do not excuse each other.
 func upperMedian(list []Stats) Stats {
 	replies := func(s Stats) uint32 { return min(s.Bytes, 1) }
 	slices.SortFunc(list, func(a, b Stats) int {

@@ -13,8 +13,8 @@ import (
 // waits for a host that is gone.
 const maxCutoff = 30 * time.Second
 
-// judgeUDPFlows completes a verdict with what becomes of the UDP flows that the host has. hasAlternative says that some
-// host may get new flows.
+// judgeUDPFlows sets v.Failing and v.ReleasesUnreplied, which say whether the host's existing UDP flows should move.
+// hasAlternative says that some host may get new flows.
 func (h *Host) judgeUDPFlows(v *Verdict, hasAlternative bool) {
 	isServerGone := h.Check == CheckFails
 	if h.Check == CheckTimesOut {
@@ -44,7 +44,8 @@ func (h *Host) isCutOff() bool {
 // Cutoffs remembers since when the peers of one service have been cut off. The zero value is ready.
 type Cutoffs struct{ since map[string]time.Time }
 
-// Measure sets CutOffFor of each host.
+// Measure sets CutOffFor of each host that is cut off, counting from the first of the consecutive calls that found it
+// so.
 func (c *Cutoffs) Measure(hosts []Host, now time.Time) {
 	next := make(map[string]time.Time)
 	for i := range hosts {

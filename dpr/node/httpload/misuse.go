@@ -28,7 +28,8 @@ func (u *usage) record() {
 	}
 }
 
-// expect logs the warning, once, if the result has gone unused for a while since the first call.
+// expect notes that this result of Wrap should be in use by now. It logs the warning, at most once, if record has never
+// been called and misusePatience has passed since the first call of expect.
 func (u *usage) expect(service, warning string) {
 	if u.isSettled.Load() {
 		return

@@ -59,8 +59,9 @@ func (s *Syncer) Connections(own *frontends.Own, peers []cluster.Peer) (iter.Seq
 	}, nil
 }
 
-// serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
-// services that share its port, the address at which it is served decides.
+// serviceOf returns the name of the service of a flow that this host serves, or "" if no service has its protocol and
+// port. If several services do, the address at which the flow is served decides. If none of them has that address, the
+// first one is returned.
 func serviceOf(f *dpr.FlowRecord, services []dpr.Service) (name string) {
 	at := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
 	port := f.Frontend.Port()

@@ -33,7 +33,8 @@ const (
 	PathReconcile = "/reconcile"
 	// PathEnd asks a host to reset the connections that it serves for the caller, whose router stops and leaves no state.
 	PathEnd = "/end"
-	// PathRelease asks a host that drains for the UDP flows that it has never answered; [Syncer.Release] responds.
+	// PathRelease asks a host to give up the UDP flows that it has never answered, as when it drains, so that the
+	// caller can place them anew; [Syncer.Release] responds.
 	PathRelease = "/release"
 	// PathListUDP asks a host for the UDP flows that it serves for the caller; [Syncer.ListUDP] responds.
 	PathListUDP = "/udp"
@@ -63,7 +64,8 @@ type Engine interface {
 	Usage() map[flowcount.Table]flowcount.Usage
 }
 
-// A Syncer does this work for one router. Several goroutines may call its methods at once.
+// A Syncer queries, recovers, resets and releases flows for one router. Several goroutines may call its methods at
+// once.
 type Syncer struct {
 	engine   Engine
 	datapath datapath.Datapath
@@ -74,7 +76,8 @@ type Syncer struct {
 
 	sent, resolved, gone, received, aborted atomic.Uint64
 
-	// installing admits one peer's list at a time, since the engine compares the lists' UDP flows. It comes before mu.
+	// installing lets only one call of Install run at a time, since the engine compares the UDP flows of different
+	// peers' lists. It is locked before mu.
 	installing sync.Mutex
 
 	// mu guards the rest. Its holder may call the engine and the datapath, but calls no peer.

@@ -63,7 +63,8 @@ func (q *Keys) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// cutEndpoint returns the first endpoint, and what follows it. If that is malformed, both results are empty.
+// cutEndpoint parses the address and port at the start of b, and also returns the bytes after them. If b is malformed,
+// both results are empty.
 func cutEndpoint(b []byte) (_ netip.AddrPort, rest []byte) {
 	if len(b) == 0 {
 		return netip.AddrPort{}, nil

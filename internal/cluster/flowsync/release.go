@@ -18,12 +18,14 @@ type ReleaseRequest struct {
 	Frontends []netip.Addr `json:"frontends"`
 }
 
-// quicIdleTimeout is the silence after which browsers end a QUIC connection (RFC 9000, section 10.1). A router cannot see
-// any other end, since that is encrypted.
+// quicIdleTimeout is the silence after which browsers end a QUIC connection (RFC 9000, section 10.1). A router can
+// detect the end only by silence, since an explicit close is encrypted.
 const quicIdleTimeout = 30 * time.Second
 
-// Release returns the requested UDP flows that this host's server has never answered, and stops counting them.
-// The flows of direct clients stay. Silent QUIC connections stay, too, but no longer count, so that a drain can finish.
+// Release returns the UDP flows of the requested service and frontends that this host's server has never answered, so
+// that their entry host can place them anew. These flows stop counting as this host's load. The flows of direct clients
+// are left out. QUIC connections that have been silent for quicIdleTimeout also stop counting, so that a drain can
+// finish, but silence is no reason to return them.
 func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseRequest) ([]Group, error) {
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, r.Frontends, r.Frontends)
 	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool { return serviceOf(&f, own.Services) != r.Service })
@@ -43,13 +45,15 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 	return groupFlows(flows), err
 }
 
-// MoveUnreplied asks a peer, or this host itself, to release its unanswered UDP flows, so that they are placed
-// anew. If the request fails, the flows stay until the next call.
+// MoveUnreplied asks the host from, which may be this host, to release the UDP flows that its server has never
+// answered. The engine then forgets their assignments, so that their next datagrams are placed anew. If the request
+// fails, the flows stay until the next call.
 func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest) {
 	s.moveUnreplied(ctx, own, from, r, func(dpr.FlowKey) bool { return true })
 }
 
-// SpreadUnreplied is MoveUnreplied for several hosts at once, and only for some of their flows.
+// SpreadUnreplied is MoveUnreplied for several hosts at once, and waits for all of them. Each host releases all of its
+// unanswered flows, but the engine forgets a flow's assignment only if the argument only lists the flow for that host.
 func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts []rpc.Target, r ReleaseRequest, only AssignedFlows) {
 	var asking panics.Group
 	defer asking.Wait()
@@ -80,7 +84,7 @@ func (s *Syncer) moveUnreplied(ctx context.Context, own *frontends.Own, from rpc
 	}
 }
 
-// AssignedFlows has sets of flows, by the ID of the host that serves them. This host's ID is empty.
+// AssignedFlows has sets of flows, by the ID of the host that serves them. The key for this host is "".
 type AssignedFlows map[string]map[dpr.FlowKey]bool
 
 // ListAssigned returns the flows of a service that this host knows now.
@@ -105,9 +109,10 @@ func (s *Syncer) ListUDP(ctx context.Context, _ string, frontends []netip.Addr) 
 	return groupFlows(flows), err
 }
 
-// MoveUnserved forgets the UDP flows of a service that are assigned to one of the peers, although that peer does not have
-// them. A peer that has removed the service drops their datagrams, and nothing else would tell their clients. If a peer
-// does not respond, its flows stay until the next call.
+// MoveUnserved asks each peer which UDP flows it has. It makes the engine forget the flows of r.Service that are
+// assigned to that peer but missing there, so that they are placed anew. A peer that has removed the service drops
+// their datagrams, and nothing else would tell their clients. If a peer does not respond, its flows stay until the next
+// call.
 func (s *Syncer) MoveUnserved(ctx context.Context, peers []rpc.Target, r ReleaseRequest) {
 	assigned := s.ListAssigned(r.Service)
 	var asking panics.Group

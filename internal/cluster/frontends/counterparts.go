@@ -16,7 +16,9 @@ import (
 // them for a client's and place the flow again. The peer's replies go straight to the client: their source is the shared
 // address, which does not say which host is the entry host.
 
-// Counterparts pairs a peer's addresses with this host's.
+// Counterparts pairs each frontend of a peer with the address at which this host serves that frontend's flows, for each
+// service that both hosts offer. It leaves out the frontends that FilterPeers has removed from m.Frontends, and those
+// for which this host has no corresponding address.
 func (o *Own) Counterparts(m *reports.Member) (list []dpr.Counterpart) {
 	for service := range o.Offered {
 		report := FindService(m, service.Name)
@@ -56,8 +58,9 @@ func FindService(m *reports.Member, service string) *reports.ServiceReport {
 	return nil
 }
 
-// LacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends. If the peer has
-// that address itself, no other can stand for it.
+// LacksCounterpart reports whether the peer m has no address at which it could serve a flow that was dialled at a.
+// frontends are the entry host's addresses for the service, and peer is m's report of that service. If m has a itself,
+// for any service, then a is the only possible counterpart, so m must offer this service at a.
 func LacksCounterpart(a netip.Addr, frontends []netip.Addr, m *reports.Member, peer *reports.ServiceReport) bool {
 	if PeerHas(m, a) {
 		return !slices.Contains(peer.Frontends, a)

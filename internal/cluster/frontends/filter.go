@@ -50,7 +50,9 @@ func (w *AliasWarning) Update(reported, filtered map[string]reports.Member, log 
 	w.isLogged = isOver
 }
 
-// FilterPeers returns the peers whose reports are plausible, each with only the addresses that it may claim.
+// FilterPeers returns the peers whose node address and port are usable from this host. Each peer's Frontends are
+// reduced to the addresses from which this host may reply on that peer's behalf, which excludes this host's own
+// frontends. FilterPeers does not change reported. After an error, the Frontends in the result are not filtered.
 func (c *Config) FilterPeers(facts network.Stack, reported map[string]reports.Member, log *slog.Logger) (map[string]reports.Member, error) {
 	peers := make(map[string]reports.Member, len(reported))
 	for id, m := range reported {
@@ -83,8 +85,8 @@ func (c *Config) logSharedFrontends(peers map[string]reports.Member, log *slog.L
 	}
 }
 
-// limitAliases reduces each peer's addresses to those that this host may reply from on its behalf. It also
-// removes this host's own frontends.
+// limitAliases reduces each peer's Frontends in peers to the addresses that this host may reply from on that peer's
+// behalf. It removes those beyond aliasesPerPeer, those that overlap this host's own frontends, and the invalid ones.
 func (c *Config) limitAliases(facts network.Stack, peers map[string]reports.Member, log *slog.Logger) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))

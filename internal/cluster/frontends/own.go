@@ -23,7 +23,8 @@ type Config struct {
 	Node netip.AddrPort
 	// Services has an entry for each range of ports, and those of one service are adjacent. Removed services follow.
 	Services []dpr.Service
-	// AliasPrefixes are the networks in which peers may have frontends. Without any, this host's networks count.
+	// AliasPrefixes are the networks in which peers may have frontends. If there are none, a peer's frontend must be
+	// its node address, or lie in a network of this host's services.
 	AliasPrefixes []netip.Prefix
 }
 
@@ -34,8 +35,8 @@ type Own struct {
 	Lost []netip.Addr
 
 	seen []netip.Addr // the configured addresses that this host has, or once had
-	// withheld are the addresses on this host's networks that it has never had. Reports leave them out, or a peer
-	// would take over a mistyped one.
+	// withheld are the configured addresses that lie in this host's networks, but that it has never had. Reports leave
+	// them out, since a peer would otherwise take over a mistyped address.
 	withheld []netip.Addr
 	networks []netip.Prefix // the network of each configured address; these decide which addresses peers may have
 }
@@ -98,18 +99,21 @@ func (c *Config) Offers(a netip.Addr) bool {
 // IsLost reports whether an address of the configuration is not on this host.
 func (o *Own) IsLost(a netip.Addr) bool { return slices.Contains(o.Lost, a) }
 
-// Missed returns the lost addresses, without those that only removed services have.
+// Missed returns the configured addresses that this host lacks and still needs: the node address, and those of services
+// that are not removed.
 func (o *Own) Missed() []netip.Addr {
 	return slices.DeleteFunc(slices.Clone(o.Lost), func(a netip.Addr) bool { return a != o.Node.Addr() && !o.Offers(a) })
 }
 
-// Reportable returns the addresses that this host's reports may list as its frontends.
+// Reportable returns the addresses that this host's reports may list as its frontends. These are the addresses of all
+// services, except those that lie in this host's networks and that it has never had.
 func (o *Own) Reportable() []netip.Addr {
 	return slices.DeleteFunc(o.Addrs(), func(a netip.Addr) bool { return slices.Contains(o.withheld, a) })
 }
 
-// AsReported returns a service's addresses as reports list them; see reports.ServiceReport. An address
-// of another network that this host never had does not count as lacking: it may be routed here.
+// AsReported returns a copy of a service's addresses as reports list them; see reports.ServiceReport. An address that
+// this host lacks is replaced by 0.0.0.0 or ::, so the others keep their positions. An address that this host never had
+// does not count as lacking if it is outside this host's networks, since it may be routed here.
 func (o *Own) AsReported(addrs []netip.Addr) []netip.Addr {
 	list := slices.Clone(addrs)
 	for i, a := range list {
@@ -125,7 +129,7 @@ func (o *Own) AsReported(addrs []netip.Addr) []netip.Addr {
 	return list
 }
 
-// IsUnicast reports whether other hosts can send to the address.
+// IsUnicast reports whether an address is a unicast address that is usable without a zone. Loopback addresses pass.
 func IsUnicast(a netip.Addr) bool {
 	a = a.Unmap()
 	isLinkLocal := a.Is6() && a.IsLinkLocalUnicast() // unusable without a zone

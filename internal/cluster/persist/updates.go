@@ -10,8 +10,9 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// A host tells all peers of the bindings that it has made, moved or renewed. The engine keeps those in the order of the
-// rounds in which that happened. So one number says what a peer has yet to hear, however long it has been away.
+// A host tells all peers of the bindings that it has made, moved or renewed. Each call of sendUpdates begins a numbered
+// round, and the engine keeps the changed bindings in the order of their rounds. So one round number for each peer says
+// which updates that peer lacks, however long it has been away.
 
 // updatesTimeout is how long a peer may take to store one batch, apart from its travel time.
 const updatesTimeout = 2 * time.Second
@@ -22,7 +23,8 @@ type listener struct {
 	isBusy bool   // a call is under way
 }
 
-// sendUpdates starts a call in a group to each peer for which there are updates. A slow peer delays no other.
+// sendUpdates begins a new round, and starts a call in the group calls to each peer that lacks updates. It does not
+// wait for the calls, and skips a peer whose previous call is still under way. So a slow peer delays no other.
 func (k *Keeper) sendUpdates(ctx context.Context, calls *panics.Group) {
 	s := k.state.Load()
 	round := k.engine.NextBindingRound()
@@ -92,14 +94,15 @@ func (k *Keeper) sendBatches(ctx context.Context, peer rpc.Target, updates []bat
 	return nil
 }
 
-// receiveUpdates responds to a peer's updates. Those of a service that is not persistent here are dropped. If it becomes so,
-// this host fetches all of its bindings.
+// receiveUpdates gives the engine a peer's updates. It drops the updates of a service that is not in State.Shared. If
+// the service becomes shared later, this host fetches all of its bindings.
 func (k *Keeper) receiveUpdates(_ context.Context, _ string, updates batch) (none struct{}, err error) {
 	k.mergeShared(updates)
 	return none, nil
 }
 
-// mergeShared gives the engine the bindings that a peer has just sent.
+// mergeShared gives the engine the bindings that a peer has just sent. It first deletes from b the services that are
+// not in State.Shared.
 func (k *Keeper) mergeShared(b batch) {
 	s := k.state.Load()
 	maps.DeleteFunc(b, func(service string, _ []byte) bool { return !s.isShared(service) })

@@ -26,8 +26,9 @@ type Exclusion struct {
 	Fault bool `json:"fault"`
 }
 
-// ExcludeUnjudged adds an exclusion for each peer that has come to offer a service since the last verdicts. The policy
-// does not know such a peer yet, so it must not look usable. judged has the reports that those verdicts went by.
+// ExcludeUnjudged returns list with an added exclusion for each peer that has begun to offer a service since the last
+// [Judge.Evaluate]. The policy does not know such a peer yet, so it must not look usable. members has the current
+// reports, and judged has those that Evaluate has used.
 func ExcludeUnjudged(list []Exclusion, service string, members []reports.Member, judged map[string]reports.Member) []Exclusion {
 	isCandidate := func(m reports.Member) bool {
 		return m.State != reports.Down && frontends.FindService(&m, service) != nil
@@ -45,7 +46,7 @@ func ExcludeUnjudged(list []Exclusion, service string, members []reports.Member,
 	return list
 }
 
-// Sentence says which hosts have made the exclusion, and why.
+// Sentence describes the exclusion for an operator, with its reason. by has the IDs of the hosts that have made it.
 func (x *Exclusion) Sentence(by ...string) string {
 	what := x.Service
 	if x.Frontend.IsValid() {
@@ -54,8 +55,9 @@ func (x *Exclusion) Sentence(by ...string) string {
 	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
 }
 
-// IsEjection reports whether the exclusion rests only on a suspicion. The host then still serves the clients that dial it
-// and those that persistence binds to it. It gets the other clients again if no other host can serve them.
+// IsEjection reports whether the exclusion comes from outlier detection or from packet loss, and so is only a guess.
+// The excluded host then still serves the clients that dial it and those that persistence binds to it. It gets the
+// other clients again if no other host can serve them.
 func (x *Exclusion) IsEjection() bool {
 	ejections := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy}
 	return slices.Contains(ejections, eligibility.Reason(x.Reason))

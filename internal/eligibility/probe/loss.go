@@ -9,23 +9,27 @@ import (
 	"github.com/carom-dpr/carom/internal/util/loss"
 )
 
-// The rounds of probes are too rare to tell a bad link from bad luck. So a lost probe or report only starts a
-// measurement: a quick series of probes, which ends as soon as the verdict is certain. A sound cluster makes none.
+// This file measures the packet loss to peers. The regular rounds of probes are too rare to tell a bad link from bad
+// luck. So a lost probe or report only starts a measurement: a quick series of probes, which ends as soon as the
+// verdict is certain. A cluster without losses makes no measurements.
 //
-// If only the packets for one host get lost, that host notices first, since it misses reports. But it is the others that
-// redirect to it. So its probes carry an alert, which makes each peer measure for itself.
+// If only the packets towards one host get lost, that host notices first, since it misses reports. But its peers must
+// know, since they redirect clients to it. So its probes carry an alert (alertBit), which makes each peer start a
+// measurement of its own.
 //
 // A probe that is merely late does not count as lost. It is lost only if a later one has got its reply, as in RFC 8985.
 
 const (
 	// measureInterval is the time between two probes of a measurement.
 	measureInterval = 50 * time.Millisecond
-	// maxMeasurements is how many may run at once. Together they cost no more than the rounds may.
+	// maxMeasurements is how many measurements may run at once. Together they send at most one probe per probeSpacing,
+	// which is also the limit for the regular rounds.
 	maxMeasurements = int(measureInterval / probeSpacing)
-	// reorderWindow is how long after the reply to a later probe a reply may still come.
+	// reorderWindow is how long a probe's reply may lag behind the reply to a later probe, before the probe counts as
+	// lost.
 	reorderWindow = 100 * time.Millisecond
-	// maxReplyGap is the longest time without a reply that counts as loss. After a longer one, a router may have
-	// stalled, and after 0.75 s the kernel no longer gives it any probes.
+	// If a measurement gets no reply for longer than maxReplyGap, its unanswered probes do not count as lost. A router
+	// may have stalled, and after 0.75 s the kernel no longer gives it any probes.
 	maxReplyGap = 600 * time.Millisecond
 	// maxUnsettled is how many probes of a measurement may be neither answered nor known to be lost. When there are that
 	// many, the measurement ends without a verdict, and is repeated after remeasureAfter.
@@ -62,7 +66,9 @@ type lossProbe struct {
 	repliedAt time.Time // zero without a reply
 }
 
-// suspectLoss starts to measure a path, unless its peer is known to be lossy.
+// suspectLoss schedules an immediate measurement of the loss to the path's peer, unless the path does not work or the
+// peer is known to be lossy. alerts says whether a new meter's probes carry an alert; an existing meter keeps its
+// setting.
 func (p *pathTable) suspectLoss(x *probedPath, alerts bool) {
 	if x.best == nil || p.lossTo(x.key.peer) > 0 {
 		return
@@ -76,7 +82,8 @@ func (p *pathTable) suspectLoss(x *probedPath, alerts bool) {
 	m.dueAt = time.Time{} // a measurement that was put off goes on at once
 }
 
-// handleAlert starts to measure the path to a peer that has sent an alert. It sends none back, or the two would never stop.
+// handleAlert starts to measure the path to a peer that has sent an alert. A measurement that begins this way sends no
+// alerts, or the two hosts would alert each other for ever.
 func (p *pathTable) handleAlert(peer string) {
 	if x := p.findWorkingPath(peer); x != nil {
 		p.suspectLoss(x, false)
@@ -199,7 +206,7 @@ func (m *lossMeter) settle() (hasVerdict bool) {
 	}
 }
 
-// rest ends a measurement, and schedules the next.
+// rest ends a measurement, forgets its unsettled probes, and schedules the next measurement after remeasureAfter.
 func (m *lossMeter) rest(now time.Time) {
 	m.isRunning = false
 	m.unsettled = nil
@@ -235,7 +242,8 @@ func (p *pathTable) handleLossReply(h *header.Packet, now time.Time) {
 	}
 }
 
-// countReply records a reply to the candidate's probe from a port, and reports whether it shows that earlier ones were lost.
+// countReply records a reply to the candidate's probe that had the source port port. It reports whether earlier probes
+// were lost: the reply is to the latest probe, earlier probes still lack theirs, and the candidate has worked before.
 func (c *candidate) countReply(port uint16) (showsLoss bool) {
 	c.unanswered = max(c.unanswered-1, 0)
 	if port != c.lastPort {

@@ -29,21 +29,24 @@ import (
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.
 	MaxRoundTrip = 300 * time.Millisecond
-	// nearFor is how long a peer counts as near after one quick reply. Further quick replies extend that time at most once
-	// in nearRenewal, since each change is saved for the next router.
+	// nearFor is how long a peer counts as near, at least, after a reply that took less than price.FarRoundTrip.
+	// Further quick replies extend that time at most once in nearRenewal, since each change is saved for the next
+	// router.
 	nearFor     = 24 * time.Hour
 	nearRenewal = time.Hour
 
 	// maxSamples is how many of the latest samples count. If all of them are long, the peer is far, however they scatter.
 	maxSamples = 32
-	// A steady path needs only minSamples. It is steady if minAgreeing of them agree with the least.
+	// A peer with steady round-trip times is found far after only minSamples. The times are steady if minAgreeing of
+	// the samples are about the same as the least.
 	minSamples  = 12
 	minAgreeing = 4
 	// Probes that are sent within sampleSpacing meet the same lateness, so they give only one sample.
 	sampleSpacing = fastProbeInterval / 2
 	// resolution is the least difference between two round-trip times that matters.
 	resolution = 200 * time.Microsecond
-	// deadlineSlack is a round-trip time for which every deadline has room without any allowance.
+	// deadlineSlack is a round-trip time for which every deadline has room without being extended. So Distance.recent
+	// is kept only in steps of this size.
 	deadlineSlack = 50 * time.Millisecond
 )
 
@@ -68,8 +71,9 @@ func (d Distance) WithoutNoise() Distance {
 	return d
 }
 
-// Allowance returns the round-trip time that a deadline must allow. If the route becomes longer, RoundTrip follows only
-// after many probes. A deadline cannot wait for that, and one that is too long does little harm.
+// Allowance returns the round-trip time that a deadline must allow: RoundTrip, or what the last two probes have taken,
+// rounded down, if that is longer. If the route becomes longer, RoundTrip follows only after many probes. A deadline
+// cannot wait for that, and a deadline that is too long does little harm.
 func (d Distance) Allowance() time.Duration { return max(d.RoundTrip, d.recent) }
 
 // A distanceFilter finds the Distance of one peer, from the probes of all its paths.
@@ -79,7 +83,8 @@ type distanceFilter struct {
 	lastSent time.Time       // when the probe of the latest sample was sent
 }
 
-// add records a reply, and reports whether the Distance has changed.
+// add records a probe's round-trip time as a sample, and reports whether it has updated the Distance. Small changes
+// leave the Distance as it is. A reply that has taken probeInterval or longer is ignored.
 func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 	took := received.Sub(sent)
 	if took >= probeInterval {
@@ -112,7 +117,8 @@ func (f *distanceFilter) add(sent, received time.Time) (hasChanged bool) {
 	return true
 }
 
-// findRecent returns Distance.recent. It goes by two samples, so that a single late reply changes nothing.
+// findRecent returns the new value for Distance.recent. It takes the lesser of the last two samples, so that a single
+// late reply changes nothing.
 func (f *distanceFilter) findRecent() time.Duration {
 	lastTwo := f.samples[max(len(f.samples)-2, 0):]
 	took := min(slices.Min(lastTwo), MaxRoundTrip)
@@ -122,7 +128,8 @@ func (f *distanceFilter) findRecent() time.Duration {
 	return took.Truncate(deadlineSlack)
 }
 
-// judge reports whether a peer without a quick reply is far, given its least sample.
+// judge reports whether a peer is far, given its least sample. It is for a peer that no quick reply keeps near. A peer
+// that is far already stays far.
 func (f *distanceFilter) judge(least time.Duration) (isFar bool) {
 	if f.IsFar {
 		return true
@@ -142,8 +149,9 @@ func (f *distanceFilter) judge(least time.Duration) (isFar bool) {
 // agree reports whether two round-trip times are about the same.
 func agree(a, b time.Duration) bool { return (a - b).Abs() <= resolution+min(a, b)/16 }
 
-// needsSamples reports whether the peer seems to be far, but has yet to prove it, or to show how far. That ends with
-// maxSamples at the latest.
+// needsSamples reports whether the peer needs extra probes for its round-trip time. That is so while all its samples
+// are long, but it counts neither as far nor as known to be near. It is also so while a far peer has fewer than
+// minSamples.
 func (f *distanceFilter) needsSamples() bool {
 	if f.IsFar {
 		return len(f.samples) < minSamples // the verdict is inherited, and the first replies may be late
@@ -152,8 +160,8 @@ func (f *distanceFilter) needsSamples() bool {
 	return !isKnownNear && len(f.samples) > 0 && slices.Min(f.samples) >= price.FarRoundTrip
 }
 
-// sendTimes remembers when the latest probes of a path were sent. It knows them by their ports. Their sequence numbers
-// stay the same from round to round, and by these a late reply would pass for a quick one to the next probe.
+// sendTimes remembers when the latest probes of a path were sent, by their source ports. Sequence numbers would not do,
+// since they stay the same from round to round: a late reply would pass for a quick reply to the next probe.
 type sendTimes [64]sendTime
 
 type sendTime struct {
@@ -161,7 +169,8 @@ type sendTime struct {
 	at   time.Time
 }
 
-// slotOf returns the place for a port. The port's lowest two bits hold the mode, and the others count.
+// slotOf returns the entry for a probe's source port. The port's lowest two bits hold the mode, and the higher bits
+// number the probes.
 func (t *sendTimes) slotOf(port uint16) *sendTime { return &t[int(port>>2)%len(t)] }
 
 // timeReply takes a sample from the reply to the probe that was sent from a port.
@@ -207,25 +216,26 @@ func (p *Prober) takeHandshake(node netip.AddrPort) time.Duration {
 	return took
 }
 
-// needsTiming reports whether a path gets further probes between its rounds, which only measure the round trip. Until
-// a far peer is known as such, it gets clients for nothing. These probes never count as lost: several are in flight
-// at once, and a sound path would seem broken.
+// needsTiming reports whether a path gets further probes between its rounds, which only measure the round trip. They
+// shorten the time in which a far peer counts as near, and so gets clients without need. These probes never count
+// towards probeFall: several are in flight at once, and a sound path would seem broken.
 func (x *probedPath) needsTiming() bool {
 	return x.best != nil && !x.silent && x.distance.needsSamples()
 }
 
-// Distances returns the distance of each peer that has replied, by its ID. Do not change the map.
+// Distances returns the distance of each peer whose round-trip time has been measured, by its ID. Do not change the
+// map.
 func (r *Results) Distances() map[string]Distance { return r.distances }
 
-// DistanceTo returns the distance of a peer, which is known once the peer has replied. If probing is off,
-// all peers are taken to be near.
+// DistanceTo returns the distance of a peer. isKnown is false until a round-trip time has been measured. If probing is
+// off, all peers are known, and are taken to be near.
 func (r *Results) DistanceTo(peer string) (d Distance, isKnown bool) {
 	d, hasReplied := r.distances[peer]
 	return d, hasReplied || r.assumed != dpr.NoPath
 }
 
-// Allowance returns the round-trip time that a deadline must allow for a peer. A peer whose distance is unknown may be as
-// far as any.
+// Allowance returns the round-trip time that a deadline must allow for a peer. It is MaxRoundTrip if the peer's
+// distance is unknown.
 func (r *Results) Allowance(peer string) time.Duration {
 	d, isKnown := r.DistanceTo(peer)
 	if !isKnown {
