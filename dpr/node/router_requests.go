@@ -42,12 +42,17 @@ func (l *loop) startRequests() {
 			host = *p.Member
 		}
 		var flows []dpr.FlowQuery
+		mayFindLost := false
 		if r.Kind == cluster.QueryFlows {
 			flows = l.flows.TakeQueries(r.Peer)
+			mayFindLost = l.mayHaveRebooted(out.Peer(r.Peer))
 		}
 		l.calls.Go(l.ctx, func() {
 			result := l.performRequest(l.ctx, r, &host, flows, held)
 			_ = l.inbox.post(l.ctx, result) // It fails only when the loop has ended.
+			if mayFindLost && result.OK {
+				l.resetLost(l.ctx, &host, flows)
+			}
 		})
 	}
 	l.pendingRequests = nil
@@ -231,7 +236,8 @@ type peerCaller struct {
 	warned  atomic.Pointer[time.Time]
 }
 
-// fetchHoldings gives the table the list of objects that a host's report refers to.
+// fetchHoldings asks a host which objects it holds, and stores the list in the load table, since a report carries only
+// the list's version. ok is false if the call fails.
 func (c *peerCaller) fetchHoldings(ctx context.Context, host rpc.Target) (ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, holdingsTimeout)
 	defer cancel()

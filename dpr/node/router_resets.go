@@ -1,11 +1,15 @@
 package node
 
 import (
+	"context"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -98,4 +102,34 @@ func (l *loop) startResets() {
 			a.isOver.Store(true)
 		})
 	}
+}
+
+// usualHold is how long a new router usually drops the packets of unknown connections.
+func (c *Config) usualHold() time.Duration { return 4 * joinPeriods * c.Period }
+
+// startResetOfLost acts on a peer's new router. If the whole host has rebooted, it has lost its connections, and their
+// clients need a reset.
+func (l *loop) startResetOfLost(p *cluster.Peer) {
+	if l.restarted == nil {
+		l.restarted = make(map[string]time.Time)
+	}
+	maps.DeleteFunc(l.restarted, func(_ string, at time.Time) bool { return time.Since(at) >= l.cfg.usualHold() })
+	l.restarted[p.ID] = time.Now()
+	l.calls.Go(l.ctx, func() { l.resetLost(l.ctx, p.Member, l.flows.RedirectedTo(p.ID)) })
+}
+
+// mayHaveRebooted reports whether a peer may have a new router whose flows startResetOfLost has not listed yet. A routine
+// query to such a peer takes the lost flows out of the table, so that list would lack them. They need a resetLost of
+// their own.
+func (l *loop) mayHaveRebooted(p *cluster.Peer) bool {
+	if p == nil {
+		return false
+	}
+	return p.State != cluster.Alive || time.Since(l.restarted[p.ID]) < l.cfg.usualHold()
+}
+
+// resetLost resets the clients of those flows that a peer no longer has. It blocks until the peer's new router cannot be
+// holding packets any more.
+func (r *router) resetLost(ctx context.Context, peer *reports.Member, flows []dpr.FlowQuery) {
+	r.flows.ResetLost(ctx, targetOf(peer), flows, r.cfg.usualHold(), r.cfg.gracePeriod())
 }

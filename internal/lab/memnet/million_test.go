@@ -107,6 +107,49 @@ func TestALongAbortHoldsUpNothing(t *testing.T) {
 	require.Contains(t, ended, "reset", "the reset must still come from the dead host's address")
 }
 
+// A host reboots, and responds to its peer's routine queries before that peer has one of its reports. The flows are then
+// gone from the peer's table, but their clients, who only read, still need a reset.
+func TestIdleClientsAreResetIfAQueryFindsTheRebootFirst(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	for name, reportsAreLate := range map[string]bool{"late reports": true, "the control": false} {
+		t.Run(name, func(t *testing.T) {
+			var lost, waiting int
+			log := runTestbed(t, nil, func(c *testbed) {
+				a, b := c.machines[0], c.machines[1]
+				for range 30 {
+					c.open(a, 's')
+					time.Sleep(10 * time.Millisecond)
+				}
+				time.Sleep(10 * time.Second)
+				b.powerOff()
+				time.Sleep(3 * time.Second)
+				b.boot()
+				if !reportsAreLate {
+					b.startRouter()
+				} else {
+					restore := c.begin(&event{Kind: reportsBlocked, Host: a.number}, a)
+					b.startRouter()
+					await(time.Minute, func() bool { return a.node.Control().Status().FlowQueries.Gone > 0 })
+					restore()
+				}
+				time.Sleep(30 * time.Second)
+				for _, s := range c.sessions {
+					s.mu.Lock()
+					if s.by == b {
+						lost++
+						if s.broken == "" {
+							waiting++
+						}
+					}
+					s.mu.Unlock()
+				}
+			})
+			require.Positive(t, lost, log)
+			require.Zero(t, waiting, log)
+		})
+	}
+}
+
 // runTestbed runs a scenario on three hosts that have joined, and returns their log.
 func runTestbed(t *testing.T, configure func(*machine, *node.Config), scenario func(*testbed)) (log string) {
 	synctest.Test(t, func(t *testing.T) {
@@ -150,6 +193,28 @@ func TestAStandbyWarnsBeforeItLacksRoom(t *testing.T) {
 			require.Equal(t, tt.warns, strings.Contains(log, "if this host took over a peer"), log)
 		})
 	}
+}
+
+// While a standby hands an address back, both hosts have the owner's flows. No forecast may count them twice.
+func TestAHandBackWarnsOfNoLackOfRoom(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	log := runTestbed(t, func(_ *machine, cfg *node.Config) {
+		cfg.MaxFlows = 88
+		cfg.Services[0].Policy = new(policies.RoundRobin)
+	}, func(c *testbed) {
+		for range 30 {
+			for _, m := range c.machines {
+				c.open(m, 'e')
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+		restore := c.begin(&event{Kind: linkLost}, c.machines[0])
+		time.Sleep(8 * time.Second)
+		c.standby()
+		restore()
+		time.Sleep(10 * time.Second)
+	})
+	require.NotContains(t, log, "if this host took over a peer")
 }
 
 func TestAStandbyDropsTheOwnersFlowsAfterTheHandBack(t *testing.T) {
