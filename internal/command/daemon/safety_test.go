@@ -169,6 +169,8 @@ func TestDoctorSaysHowLongADryRunMustGoOn(t *testing.T) {
 	r.write(withWeb(t, "policy: stay, persistence: 5h"))
 	require.NoError(t, r.reload())
 	require.Regexp(t, `wait [45]h\w+ more, until the routers know`, advice())
+	require.NoError(t, r.reload())
+	require.Regexp(t, `wait [45]h\w+ more, until the routers know`, advice(), "a reload does not shorten the wait")
 }
 
 func TestReloadAddsAKeyFile(t *testing.T) {
