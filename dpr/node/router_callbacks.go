@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
@@ -53,12 +54,15 @@ func (c *callbacks) logStuck(function, effect string) {
 	}
 }
 
+// errNotCalled says that a function of the program was not called, since another one is stuck.
+var errNotCalled = errors.New("another function is stuck")
+
 // callGuarded calls a function of the program, and returns callback.ErrStuck if that takes longer than callbackLimit.
-// After one call has been stuck while the router closes, all later calls fail at once, for all services. The reason is
+// After one call has been stuck while the router closes, all later calls return errNotCalled, for all services. The reason is
 // that the functions of all services may be stuck on one lock.
 func callGuarded[T any](r *router, g *callback.Guard, f func() T) (none T, _ error) {
 	if r.hasGivenUp.Load() {
-		return none, callback.ErrStuck
+		return none, errNotCalled
 	}
 	result, err := callback.Within(g, callbackLimit, f)
 	if err != nil && r.isClosing.Load() {
@@ -77,7 +81,7 @@ func (c *callbacks) guardLoad(load func() int) func() int {
 	return func() int {
 		if n, err := callGuarded(c.router, &c.loads, load); err == nil {
 			last = n
-		} else {
+		} else if err != errNotCalled {
 			c.logStuck("Service.Load", "its count stands still")
 		}
 		return last
@@ -94,6 +98,8 @@ func (c *callbacks) guardPolicy(policy lb.Policy) lb.Policy {
 		}
 		picker, err := callGuarded(c.router, &c.builds, func() lb.Picker { return policy.Build(s) })
 		switch {
+		case err == errNotCalled:
+			return policies.Stay{}.Build(s)
 		case err != nil:
 			c.buildStuckAt = time.Now()
 			c.logStuck("the policy's Build", "this host serves its own clients")
