@@ -171,7 +171,7 @@ func TestCloseGivesUpAStuckLocalQuota(t *testing.T) {
 	select {
 	case err := <-closed:
 		require.ErrorContains(t, err, "the router is abandoned")
-	case <-time.After(4 * time.Second):
+	case <-time.After(time.Minute): // Package nodetest checks the 4 s, on the simulated clock.
 		require.Fail(t, "Close does not return")
 	}
 }

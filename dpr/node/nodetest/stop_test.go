@@ -175,19 +175,19 @@ func TestCloseGivesUpStuckFunctions(t *testing.T) {
 		}},
 	} {
 		if !tt.holdsLock {
-			runInBubble(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install, tt.mayAbandon) })
+			runInBubble(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install, tt.mayAbandon, 4*time.Second) })
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
 			skip.RealClock(t)
 			t.Parallel()
-			closeWhileStuck(t, tt.install, tt.mayAbandon)
+			closeWhileStuck(t, tt.install, tt.mayAbandon, limit) // The trap stays shut, so any return shows that Close gave up.
 		})
 	}
 }
 
 // closeWhileStuck closes a node that has redirected a connection, and whose program is then stuck in a trap.
-func closeWhileStuck(t *testing.T, install func(*node.Config, *trap), mayAbandon bool) {
+func closeWhileStuck(t *testing.T, install func(*node.Config, *trap), mayAbandon bool, closeLimit time.Duration) {
 	p := &trap{released: make(chan struct{})}
 	cfg := node.Config{Services: []node.Service{{Name: "web", Port: 80}}}
 	install(&cfg, p)
@@ -217,7 +217,7 @@ func closeWhileStuck(t *testing.T, install func(*node.Config, *trap), mayAbandon
 			require.True(t, mayAbandon, err)
 			require.ErrorContains(t, err, abandoned)
 		}
-	case <-time.After(4 * time.Second):
+	case <-time.After(closeLimit):
 		require.Fail(t, "Close does not return")
 	}
 }

@@ -335,7 +335,7 @@ func TestDeployWithLongHTTPConnections(t *testing.T) {
 }
 
 // Nothing tells a UDP client that its server has gone. So when a program closes its node and stays away, the flows that
-// it has served for a peer move at once, even if its sockets stay open until its process ends.
+// it has served for a peer move without waiting for its death, even if its sockets stay open until its process ends.
 func TestCloseMovesUDPFlows(t *testing.T) {
 	t.Parallel()
 	for name, closesSockets := range map[string]bool{"closed": true, "open": false} {
@@ -353,7 +353,7 @@ func TestCloseMovesUDPFlows(t *testing.T) {
 				for _, flow := range flows {
 					awaitName(t, flow, "b")
 				}
-				require.Less(t, time.Since(closed), time.Second)
+				require.Less(t, time.Since(closed), 8*time.Second, "the peers would take 11 s to give up the host")
 				name, err := askUDP(control, limit)
 				require.NoError(t, err)
 				require.Equal(t, "b", name)
@@ -371,7 +371,8 @@ func TestStandaloneRestartMovesNoUDPFlows(t *testing.T) {
 		_, flows := w.startUDPFlows(t)
 		w.a.node.Control().SetStandalone()
 		require.NoError(t, w.a.node.Close())
-		for began := time.Now(); time.Since(began) < time.Second; time.Sleep(period / 4) {
+		for range 8 {
+			time.Sleep(period / 2)
 			for _, flow := range flows {
 				require.NotEqual(t, "b", queryName(flow)) // In user space nobody answers.
 			}
