@@ -133,8 +133,8 @@ type flowRecord struct {
 	// is complete, the engine sees the packets of both directions. For a flow that this host serves, Relayed says that
 	// the engine must see the client's ACK.
 	Relayed bool
-	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
-	// UDP flow.
+	// SeenReply says that a SYN-ACK or a relayed UDP reply has passed this host. In a UDP record from the serving host,
+	// as in a sync, it says that the router there has seen a reply.
 	SeenReply bool
 	// Unreplied says that no router on the serving host has seen a reply to the UDP flow.
 	Unreplied bool
