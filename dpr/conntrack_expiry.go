@@ -83,7 +83,7 @@ func (s *serverFacts) isUnresponsive() bool { return s.silence >= unresponsiveAf
 //
 // A connection lives as long as its socket. So if a flow is presumed open and its serving host can be queried, an idle
 // client is not enough to expire it. That host must also have left the queries unanswered for the length of the
-// timeout, since it would otherwise have said if the socket were gone.
+// timeout: a host that responds would report that the socket is gone.
 func (f *flowFacts) nextAction() flowAction {
 	s := &f.server
 	var (

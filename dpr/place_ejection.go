@@ -107,8 +107,8 @@ func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
 	return pl.findEjected(j, *j.hash, func(_ *choice.Ejection, peer PeerID) bool { return !slices.Contains(tried, peer) })
 }
 
-// needsTrials reports whether some flows of a service are to try ejected paths. They are if a path is ejected for
-// another reason than packet loss, unless NoTrials is set or the service binds clients.
+// needsTrials reports whether some flows of a service are to try ejected paths. That is so if a path is ejected for a
+// reason other than packet loss, unless NoTrials is set or the service binds clients.
 //
 // With bindings, a trial would either bind its client to a host that is likely to fail, or else lose the client's
 // session if it succeeds. The clients that are bound to the peer go on testing it.

@@ -14,7 +14,7 @@ type sender struct{ *callState }
 
 // sendToHost sends a packet to a peer. If peer is ThisHost or is gone, the packet goes to this host's stack. With an
 // Offload, a packet for a peer usually gets the verdict ToStack, so that the Offload forwards it. The engine forwards
-// the packet itself if its hop limit is used up, or if only the uplink can fragment it.
+// the packet itself if only the uplink can fragment it, and responds with an ICMP error if its hop limit is used up.
 func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	to := s.view.peer(peer)
 	if to == nil {

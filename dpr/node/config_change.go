@@ -9,8 +9,7 @@ import (
 )
 
 // Reconfigure applies the changeableFields of a Config, and keeps the old values of the inheritedFields. It refuses a
-// change of any other field. So a field that is added to Config later cannot be changed without an effect and without
-// an error.
+// change of any other field. So a change to a field that is added to Config later is never silently ignored.
 var (
 	changeableFields = []string{"Services", "Peers", "Keys", "Weight", "AliasPrefixes", "Timeouts"}
 	inheritedFields  = []string{"Logger", "Resources", "Handler", "PersistenceFile", "NoSocket", "RequireRouter", "BeforeAttach", "MoveAddr"}

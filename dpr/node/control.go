@@ -91,8 +91,8 @@ func (d Drain) forStatus() status.Drain {
 func StartOn(m platform.Machine, cfg Config) (*Node, error) { return start(otherMachine{m}, cfg) }
 
 // DescribeFixed (not promised) returns the values of the fields that [Node.Reconfigure] cannot change, as a text. If
-// the texts of two configurations differ, the change needs a restart. If they are equal, Reconfigure may still fail for
-// another reason. The text has no secret.
+// the texts of two configurations differ, the change needs a restart, unless the new one merely omits Addr. If they are
+// equal, Reconfigure may still fail for another reason. The text has no secret.
 func DescribeFixed(cfg Config) string {
 	cfg, _ = cfg.withDefaults() // Start and Reconfigure report a mistake.
 	var values []any

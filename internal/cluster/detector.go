@@ -13,8 +13,9 @@ import (
 const (
 	// maxLostPings is how many lost pings in a row make a host unreachable. Random loss rarely hits three.
 	maxLostPings = 3
-	// pausePeriods is a number of report periods with two uses. A longer gap between two steps, or a longer wait for a
-	// ping's result, means that this host has stalled. A longer loss of the quorum cannot be due to one late report.
+	// pausePeriods is, in report periods, the longest normal gap between two steps, and the longest normal wait for a
+	// ping's result. It is also the longest loss of the quorum that one late report explains. After a longer loss, the
+	// quorum must hold for as long to count as steady.
 	pausePeriods = 4
 	// idlePeriods is the time, in report periods, between two requests that are not urgent: a failover peer's pings of a
 	// dead host, or syncs that only ask for a peer's records.

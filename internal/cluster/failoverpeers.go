@@ -140,9 +140,9 @@ func (m *Machine) describeSelf(in *Input) reports.Member {
 	return self
 }
 
-// spreadDeparture marks the peers that a sync must tell that the host gone is dead or has left. If this host is one of
-// gone's failover peers, it marks all peers. Otherwise it marks only gone's failover peers, and only if
-// tellsFailoverPeers is set, which says that they may not know it yet.
+// spreadDeparture makes the next syncs tell peers that a host is dead or has left. If this host is one of its failover
+// peers, all peers are told. Otherwise only its failover peers are, and only if tellsFailoverPeers is set, which says
+// that they may not know it yet.
 func (m *Machine) spreadDeparture(gone *peer, tellsFailoverPeers bool) {
 	tellsAll := m.isFailoverPeer(&m.self, gone.Member)
 	for _, p := range m.peers {

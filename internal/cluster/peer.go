@@ -211,8 +211,8 @@ func (m *Machine) observeLoss(lossy []string) {
 }
 
 // earliestArrival returns the earliest time at which a message may have arrived, given when it was read. That is the
-// start of this router's last stall if the message was read within that stall, and otherwise the time read. During a
-// stall the message may have waited in the socket, while a host that it speaks of has left.
+// start of this router's last stall if the message was read within that stall, and otherwise the time at which it was
+// read. During a stall the message may have waited in the socket, while a host that it speaks of has left.
 func (m *Machine) earliestArrival(read time.Time) time.Time {
 	if read.After(m.stall.from) && read.Before(m.stall.to) {
 		return m.stall.from

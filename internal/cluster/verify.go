@@ -37,7 +37,7 @@ type verifier struct {
 type verification struct {
 	started  time.Time
 	latest   *reports.Report // the last report that has come from the router
-	received time.Time       // when latest has come
+	received time.Time       // when that report came
 }
 
 // LatestReport returns the last report of the router that a Verify event is about, and when it came. Call it before the

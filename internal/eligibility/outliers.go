@@ -195,9 +195,9 @@ func (d *OutlierDetector) Stats() Stats {
 	if len(ends) < minStatsSamples {
 		return Stats{}
 	}
-	// Peers use these Stats as their baseline, and should be suspected only of what is rare here. So the Stats describe
-	// the worse quarter of the connections. If such connections are common, any server has a series of them now and
-	// then by chance.
+	// Peers use these Stats as their baseline, and should be suspected only of what is rare here. So a quarter of the
+	// connections is enough to make Duration short, or Bytes 0. If such connections are common, any server has a series
+	// of them now and then by chance.
 	oftenSendsNothing := quantile(ends, firstQuartile, bytesOf) == 0
 	if oftenSendsNothing {
 		return Stats{Duration: quantile(ends, firstQuartile, durationOf)}
@@ -424,8 +424,8 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 		if !h.isComparableWith(self) {
 			continue
 		}
-		// The other server needs only more than half of this server's connections, and not more than all of them. If this
-		// server is full, its count falls below the other's only when it is too late.
+		// It is enough that the other server has more than half as many connections as this one. If this server is
+		// full, its count falls below the other's only when it is too late.
 		hasManyConns := h.Conns > max(self.Conns/2, 1)
 		switch {
 		case h.Stats.Duration > 0:
@@ -460,7 +460,7 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 }
 
 // isComparableWith reports whether h's server can be a baseline for that of self. h must be another host that passes
-// its check, is neither joining, draining, stale nor without weight, and has the same Backup place as self.
+// its check, has weight, is not joining, draining or stale, and has the same Backup place as self.
 func (h *Host) isComparableWith(self *Host) bool {
 	isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
 	hasSameRole := h.Backup == self.Backup // a backup may only serve an error page

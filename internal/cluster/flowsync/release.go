@@ -45,15 +45,15 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 	return groupFlows(flows), err
 }
 
-// MoveUnreplied asks the host from, which may be this host, to release the UDP flows that its server has never
-// answered. The engine then forgets their assignments, so that their next datagrams are placed anew. If the request
-// fails, the flows stay until the next call.
+// MoveUnreplied asks a peer, or this host itself, to release the UDP flows that its server has never answered. The
+// engine then forgets their assignments, so that their next datagrams are placed anew. If the request fails, the flows
+// stay until the next call.
 func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest) {
 	s.moveUnreplied(ctx, own, from, r, func(dpr.FlowKey) bool { return true })
 }
 
 // SpreadUnreplied is MoveUnreplied for several hosts at once, and waits for all of them. Each host releases all of its
-// unanswered flows, but the engine forgets a flow's assignment only if the argument only lists the flow for that host.
+// unanswered flows, but the engine forgets just the assignments that are listed in only.
 func (s *Syncer) SpreadUnreplied(ctx context.Context, own *frontends.Own, hosts []rpc.Target, r ReleaseRequest, only AssignedFlows) {
 	var asking panics.Group
 	defer asking.Wait()

@@ -23,8 +23,8 @@ type listener struct {
 	isBusy bool   // a call is under way
 }
 
-// sendUpdates begins a new round, and starts a call in the group calls to each peer that lacks updates. It does not
-// wait for the calls, and skips a peer whose previous call is still under way. So a slow peer delays no other.
+// sendUpdates begins a new round, and calls each peer that lacks updates, in the background. It does not wait for the
+// calls, and skips a peer whose previous call is still under way. So a slow peer delays no other.
 func (k *Keeper) sendUpdates(ctx context.Context, calls *panics.Group) {
 	s := k.state.Load()
 	round := k.engine.NextBindingRound()

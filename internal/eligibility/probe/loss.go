@@ -242,7 +242,7 @@ func (p *pathTable) handleLossReply(h *header.Packet, now time.Time) {
 	}
 }
 
-// countReply records a reply to the candidate's probe that had the source port port. It reports whether earlier probes
+// countReply records a reply to one of the candidate's probes, which port identifies. It reports whether earlier probes
 // were lost: the reply is to the latest probe, earlier probes still lack theirs, and the candidate has worked before.
 func (c *candidate) countReply(port uint16) (showsLoss bool) {
 	c.unanswered = max(c.unanswered-1, 0)
