@@ -101,6 +101,8 @@ type flowQuery struct {
 	Peer PeerID
 	// Generation is FlowRecord.Generation, if the flow is offloaded.
 	Generation uint32
+	// IsConnected says that the client has completed its handshake and sent no reset, so it may be waiting for data.
+	IsConnected bool
 }
 
 // A flowRecord describes a flow to an Offload or a Steering.

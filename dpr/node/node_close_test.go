@@ -171,7 +171,7 @@ func TestCloseGivesUpAStuckLocalQuota(t *testing.T) {
 	select {
 	case err := <-closed:
 		require.ErrorContains(t, err, "the router is abandoned")
-	case <-time.After(time.Minute): // Package nodetest checks the 4 s, on the simulated clock.
+	case <-time.After(time.Minute): // The picker stays stuck, so any return shows that Close gave up.
 		require.Fail(t, "Close does not return")
 	}
 }

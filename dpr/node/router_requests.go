@@ -48,10 +48,10 @@ func (l *loop) startRequests() {
 			mayFindLost = l.mayHaveRebooted(out.Peer(r.Peer))
 		}
 		l.calls.Go(l.ctx, func() {
-			result := l.performRequest(l.ctx, r, &host, flows, held)
+			result, gone := l.performRequest(l.ctx, r, &host, flows, held)
 			_ = l.inbox.post(l.ctx, result) // It fails only when the loop has ended.
-			if mayFindLost && result.OK {
-				l.resetLost(l.ctx, &host, flows)
+			if mayFindLost {
+				l.flows.SolicitAfterHolds(l.ctx, gone, l.cfg.usualHold(), l.cfg.gracePeriod())
 			}
 		})
 	}
@@ -59,10 +59,10 @@ func (l *loop) startRequests() {
 }
 
 // performRequest performs one request of the cluster.Machine, and returns its result as an event. flows are the connections
-// to ask about in a QueryFlows request. held is for a Sync, and lists the unknown connections whose packets this host has
-// dropped.
-func (r *router) performRequest(ctx context.Context, request cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
-	e := cluster.Event{Request: request}
+// to ask about in a QueryFlows request, and gone is what Syncer.Query returns for them. held is for a Sync, and lists the
+// unknown connections whose packets this host has dropped.
+func (r *router) performRequest(ctx context.Context, request cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) (e cluster.Event, gone flowsync.Keys) {
+	e.Request = request
 	switch request.Kind {
 	case cluster.Ping:
 		ctx, cancel := context.WithTimeout(ctx, r.cfg.Period/2+r.prober.Results().Allowance(request.Peer))
@@ -84,14 +84,14 @@ func (r *router) performRequest(ctx context.Context, request cluster.Request, ho
 		e.Records = response.Records
 		e.Hears = response.Hears
 	case cluster.QueryFlows:
-		_, e.OK = r.flows.Query(ctx, targetOf(host), flows)
+		gone, e.OK = r.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:
 		e.OK = r.caller.fetchHoldings(ctx, targetOf(host))
 	case cluster.Verify:
 		_, keepsFailing := r.view.Load().cluster.Unverified[host.ID]
 		e.OK, e.Refused, e.Pinned = r.caller.confirm(ctx, targetOf(host), request.Report.Incarnation, keepsFailing)
 	}
-	return e
+	return e, gone
 }
 
 // portCheckDelay is how long a sync may take before its peer's port is checked. Most are over by then.

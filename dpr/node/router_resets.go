@@ -1,7 +1,6 @@
 package node
 
 import (
-	"context"
 	"maps"
 	"net/netip"
 	"slices"
@@ -115,21 +114,15 @@ func (l *loop) startResetOfLost(p *cluster.Peer) {
 	}
 	maps.DeleteFunc(l.restarted, func(_ string, at time.Time) bool { return time.Since(at) >= l.cfg.usualHold() })
 	l.restarted[p.ID] = time.Now()
-	l.calls.Go(l.ctx, func() { l.resetLost(l.ctx, p.Member, l.flows.RedirectedTo(p.ID)) })
+	l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), l.cfg.usualHold(), l.cfg.gracePeriod()) })
 }
 
 // mayHaveRebooted reports whether a peer may have a new router whose flows startResetOfLost has not listed yet. A routine
-// query to such a peer takes the lost flows out of the table, so that list would lack them. They need a resetLost of
-// their own.
+// query to such a peer takes the lost flows out of the table, so that list would lack them. The query's caller must
+// solicit their clients.
 func (l *loop) mayHaveRebooted(p *cluster.Peer) bool {
 	if p == nil {
 		return false
 	}
 	return p.State != cluster.Alive || time.Since(l.restarted[p.ID]) < l.cfg.usualHold()
-}
-
-// resetLost resets the clients of those flows that a peer no longer has. It blocks until the peer's new router cannot be
-// holding packets any more.
-func (r *router) resetLost(ctx context.Context, peer *reports.Member, flows []dpr.FlowQuery) {
-	r.flows.ResetLost(ctx, targetOf(peer), flows, r.cfg.usualHold(), r.cfg.gracePeriod())
 }

@@ -114,6 +114,7 @@ func TestIdleClientsAreResetIfAQueryFindsTheRebootFirst(t *testing.T) {
 	for name, reportsAreLate := range map[string]bool{"late reports": true, "the control": false} {
 		t.Run(name, func(t *testing.T) {
 			var lost, waiting int
+			var queryCameFirst bool
 			log := runTestbed(t, nil, func(c *testbed) {
 				a, b := c.machines[0], c.machines[1]
 				for range 30 {
@@ -129,7 +130,7 @@ func TestIdleClientsAreResetIfAQueryFindsTheRebootFirst(t *testing.T) {
 				} else {
 					restore := c.begin(&event{Kind: reportsBlocked, Host: a.number}, a)
 					b.startRouter()
-					await(time.Minute, func() bool { return a.node.Control().Status().FlowQueries.Gone > 0 })
+					queryCameFirst = await(time.Minute, func() bool { return a.node.Control().Status().FlowQueries.Gone > 0 })
 					restore()
 				}
 				time.Sleep(30 * time.Second)
@@ -144,6 +145,7 @@ func TestIdleClientsAreResetIfAQueryFindsTheRebootFirst(t *testing.T) {
 					s.mu.Unlock()
 				}
 			})
+			require.Equal(t, reportsAreLate, queryCameFirst, log)
 			require.Positive(t, lost, log)
 			require.Zero(t, waiting, log)
 		})
