@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -145,7 +146,7 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 		})
 		p.await("a has heard it", func() bool { return member(p.a.node, reports[0].ID).ID != "" && member(p.a.node, wrong.ID).ID != "" })
 
-		c := newTestNode(t, p.network, "c", 3, 3)
+		c := newTestNode(t, p.network, "c", 3, 3, func(*node.Config) {})
 		c.cfg.Services[0].Policy = policies.Stay{}
 		x.run(c.stack.Run)
 		closeFirst(t, c.node)

@@ -1,6 +1,8 @@
 package memnet
 
 import (
+	"context"
+	"net/netip"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -8,8 +10,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -193,6 +197,46 @@ func TestAStandbyWarnsBeforeItLacksRoom(t *testing.T) {
 			})
 			require.Equal(t, tt.warns, strings.Contains(log, "max_flows"), log)
 			require.Equal(t, tt.warns, strings.Contains(log, "if this host took over a peer"), log)
+		})
+	}
+}
+
+// Sessions get only half of a table, and need their room also when they are quiet. Lookups give way, so they need none.
+func TestAStandbyCountsQuietSessionsButNoLookups(t *testing.T) {
+	for name, tt := range map[string]struct{ datagrams, entries int }{
+		// Each host has 50 flows. A standby would have to add the 10 that the owner redirects to the third host.
+		"sessions": {datagrams: flowstate.SessionDatagrams, entries: 2 * (50 + 10)},
+		"lookups":  {datagrams: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				p := newRingWith(t, func(cfg *node.Config) {
+					cfg.Services[0].Proto = dpr.UDP
+					cfg.MoveAddr = func(context.Context, netip.Addr) error { return nil } // These hosts cannot proxy ARP.
+				}, new(policies.RoundRobin), new(policies.RoundRobin), new(policies.RoundRobin))
+				hosts := []*testNode{p.a, p.b, p.c}
+				for _, h := range hosts {
+					socket, err := h.stack.ListenPacket(netip.AddrPortFrom(h.addrs[0], 80))
+					require.NoError(t, err)
+					defer socket.Close()
+					go replyWith(socket, "reply")
+				}
+				time.Sleep(2 * time.Second) // The hosts probe their paths.
+				for i := range 30 * len(hosts) {
+					flow, err := p.client.DialContext(t.Context(), "udp", netip.AddrPortFrom(hosts[i/30].addrs[0], 80).String())
+					require.NoError(t, err)
+					defer flow.Close()
+					for range tt.datagrams {
+						require.Equal(t, "reply", (&udpPair{flow: flow}).ask())
+					}
+				}
+				time.Sleep(20 * time.Second)
+				most := 0
+				for _, h := range hosts {
+					most = max(most, h.node.Control().Status().Tables[flowcount.AfterTakeover].Used)
+				}
+				require.Equal(t, tt.entries, most)
+			})
 		})
 	}
 }

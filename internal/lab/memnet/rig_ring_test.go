@@ -65,7 +65,7 @@ type testNode struct {
 }
 
 // newTestNode creates one numbered host of a cluster of the given size.
-func newTestNode(t *testing.T, network *dprtest.Network, name string, number, hosts byte) *testNode {
+func newTestNode(t *testing.T, network *dprtest.Network, name string, number, hosts byte, configure func(*node.Config)) *testNode {
 	t.Helper()
 	c := &testNode{addrs: [2]netip.Addr{{}, netip.AddrFrom4([4]byte{198, 18, 2, number})}}
 	c.addrs[0] = netip.AddrFrom4([4]byte{198, 18, 0, number})
@@ -87,6 +87,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 	for n := range hosts {
 		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082).String())
 	}
+	configure(&c.cfg)
 	c.memoryHost = &memoryHost{stack: stack}
 	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(c.addrs[0], gue.Port), Conn: tunnel, Keys: c.cfg.Keys})
 	require.NoError(t, err)
@@ -198,13 +199,18 @@ func newBubbleStack(network *dprtest.Network, name string, addr netip.Addr, capt
 
 // newRing starts a host for each policy, and returns when all know each other.
 func newRing(t *testing.T, policyOf ...lb.Policy) *ring {
+	return newRingWith(t, func(*node.Config) {}, policyOf...)
+}
+
+// newRingWith is newRing, with a change to the configuration with which each host starts.
+func newRingWith(t *testing.T, configure func(*node.Config), policyOf ...lb.Policy) *ring {
 	p := &ring{t: t, network: dprtest.NewNetwork(1)}
 	p.client = newBubbleStack(p.network, "client", netip.MustParseAddr("198.18.0.101"), nil)
 	stacks := []*netstack.Host{p.client}
 	var all [3]*testNode
 	hosts := all[:len(policyOf)]
 	for i := range hosts {
-		hosts[i] = newTestNode(t, p.network, string(rune('a'+i)), byte(i+1), byte(len(hosts)))
+		hosts[i] = newTestNode(t, p.network, string(rune('a'+i)), byte(i+1), byte(len(hosts)), configure)
 		stacks = append(stacks, hosts[i].stack)
 	}
 	p.a = all[0]
