@@ -440,6 +440,7 @@ func tryFifthHost(s *site) {
 		out, _ := h1.carom("status")
 		return out, strings.Count(out, " up ") >= 4 && !strings.Contains(out, redirectsNone) && strings.Contains(out, "h1 gets no new connections")
 	})
+	s.awaitNoNewHost()
 	var c *connection
 	dialled := make(chan error, 1)
 	go func() {
