@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -438,7 +439,8 @@ func tryFifthHost(s *site) {
 	s.launchRouters()
 	await(s.t, "h1 can redirect to four peers", func() (string, bool) {
 		out, _ := h1.carom("status")
-		return out, strings.Count(out, " up ") >= 4 && !strings.Contains(out, redirectsNone) && strings.Contains(out, "h1 gets no new connections")
+		peersUp := len(regexp.MustCompile(`(?m)^h[2-5] +up `).FindAllString(out, -1))
+		return out, peersUp == 4 && !strings.Contains(out, redirectsNone) && strings.Contains(out, "h1 gets no new connections")
 	})
 	s.awaitNoNewHost()
 	var c *connection
