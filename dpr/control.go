@@ -101,7 +101,7 @@ type flowQuery struct {
 	Peer PeerID
 	// Generation is FlowRecord.Generation, if the flow is offloaded.
 	Generation uint32
-	// IsConnected says that the client has completed its handshake and sent no reset, so it may be waiting for data.
+	// IsConnected says that the client has completed its handshake, and the connection is not known to be over.
 	IsConnected bool
 }
 
