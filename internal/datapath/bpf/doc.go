@@ -12,5 +12,5 @@
 // host serves.
 //
 // A [Datapath] uses only netlink and bpf(2). It leaves the host's addresses, routes, rules, firewall and
-// sysctls alone. It needs Linux 5.10 or later, and CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON.
+// sysctls alone. It needs Linux 6.1 or later with the BPF JIT, and CAP_NET_ADMIN, CAP_BPF and CAP_PERFMON.
 package bpf
