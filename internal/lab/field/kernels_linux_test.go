@@ -23,8 +23,8 @@ import (
 // The tests in this file load kernel modules and take network cards, so only .ci/kernels runs them, in
 // its guests.
 
-// asInTheUnit runs a command with the user's rights, capabilities and limits of carom.service.
-const asInTheUnit = "prlimit --memlock=unlimited setpriv --reuid=65534 --regid=65534 --clear-groups --no-new-privs" +
+// asInTheUnit runs a command with the user's rights and capabilities of carom.service.
+const asInTheUnit = "setpriv --reuid=65534 --regid=65534 --clear-groups --no-new-privs" +
 	" --bounding-set=-all," + capabilities + " --inh-caps=" + capabilities + " --ambient-caps=" + capabilities
 
 const capabilities = "+net_admin,+net_raw,+bpf,+perfmon"
@@ -35,7 +35,7 @@ func TestGuestStarts(t *testing.T) {
 	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
 	require.NoError(t, os.WriteFile(ban, []byte("install nf_conntrack /bin/false\n"), 0o644))
 	restart := killUnderLoad
-	if !skip.HasLinux(6, 0) { // the second situation has a clean stop on the others
+	if !skip.HasLinux(6, 2) { // the second situation has a clean stop on the others
 		restart = restartUnderLoad
 	}
 	situation{name: "root-without-conntrack", hosts: 2, only: bpf, noNAT: true, arrange: (*site).useDefaultTables, play: restart}.run(t)
@@ -82,7 +82,33 @@ func TestGuestUserspace(t *testing.T) {
 	}.runAs(t, userspace)
 }
 
-// A host with each datapath redirects to the other. That is all that is run on the less common builds.
+// On a kernel that refuses the BPF programs, "auto" chooses user space. The log and "carom check" say what BPF needs.
+func TestGuestOldKernel(t *testing.T) {
+	const advice = "BPF needs Linux 6.1 or later"
+	situation{
+		name: "auto", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("datapath", "auto")
+			s.configureAll("services", webRoundRobin)
+			for _, h := range s.hosts {
+				h.prefix = "" // with all of root's rights, only the kernel stands in the way
+			}
+		},
+		play: func(s *site) {
+			h := s.host(1)
+			h.requireOneLine(bpfUnusable, "level=INFO", advice)
+			s.dialMany(h, 8, s.hold)
+
+			idle := newSite(s.t, 1, userspace).host(1)
+			idle.prefix = ""
+			idle.config["datapath"] = "auto"
+			checked, _ := idle.carom("check")
+			require.Contains(s.t, checked, advice)
+		},
+	}.runAs(t, userspace)
+}
+
+// A host with each datapath redirects to the other. That is all that is run on arm64.
 func TestGuestBothDatapaths(t *testing.T) {
 	situation{
 		name: "mixed", hosts: 2, noNAT: true,
