@@ -57,16 +57,6 @@ func (r *router) mayLackUDPFlows(s *setup, last *checkpoint) bool {
 	return slices.ContainsFunc(s.Services, mayBeUnknown)
 }
 
-// listTakenOver returns the IDs of the peers whose addresses this host has taken over, or has begun to take over.
-func listTakenOver(out *cluster.Output) (ids []string) {
-	for i := range out.Peers {
-		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
-			ids = append(ids, p.ID)
-		}
-	}
-	return ids
-}
-
 // inheritEndpoints records the endpoints of the last router, at which the kernel has kept the UDP sessions. It
 // publishes the UDP services that have no other endpoints as knownSessions. The caller holds mu.
 func (r *router) inheritEndpoints(first *setup, endpoints []dpr.Service) {

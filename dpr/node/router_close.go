@@ -30,7 +30,11 @@ func (r *router) beginClose(isStandalone bool) {
 	if r.ended {
 		return
 	}
-	hasEndingServers := r.monitor.MarkEndingServers(!isStandalone)
+	ending := r.monitor.MarkEndingServers(!isStandalone)
+	if !isStandalone { // A standalone router may be back long before its servers, and then redirects the clients.
+		r.endWithProgram = ending
+	}
+	hasEndingServers := len(ending) > 0
 	if hasEndingServers {
 		r.publishHealth()
 	}

@@ -92,12 +92,16 @@ type situation struct {
 	kernelDoesHarm bool
 	// isLocalExcluded says that this host must serve no new flow.
 	isLocalExcluded bool
+	// skipsWait says that the router is ending, and that a wait for the next one would only lose the new flows.
+	skipsWait bool
 }
 
 // A conduct says how the router treats the new flows of a service.
 type conduct struct {
 	// needsRouter says that the kernel must not serve new flows without the router, not even in an overload.
 	needsRouter bool
+	// skipsWait says that the kernel is not told of needsRouter, so that no new flow waits for the next router.
+	skipsWait bool
 	// failsOpen says that the kernel gives new flows to this host's server for now, since the router cannot keep up.
 	failsOpen bool
 	// mustStay says that the policy may not place new flows on a peer.
@@ -120,6 +124,7 @@ func (s situation) conduct() conduct {
 	failsOpen := s.isBehind && !needsRouter
 	return conduct{
 		needsRouter:     needsRouter,
+		skipsWait:       needsRouter && s.skipsWait,
 		failsOpen:       failsOpen,
 		mustStay:        !isBalancing || s.noRedirects,
 		noTrials:        !isBalancing || s.isDryRun || failsOpen,

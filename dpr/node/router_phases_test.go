@@ -39,6 +39,14 @@ func TestConduct(t *testing.T) {
 			situation{isBehind: true, isStarting: true},
 			conduct{needsRouter: true},
 		},
+		"a router that ends still redirects the flows that are not to wait for the next": {
+			situation{isBehind: true, kernelDoesHarm: true, skipsWait: true},
+			conduct{needsRouter: true, skipsWait: true, judgesShares: true},
+		},
+		"there is no wait to skip if no peer could serve": {
+			situation{skipsWait: true},
+			conduct{judgesShares: true},
+		},
 		"a host that redirects nothing keeps even the clients of its peers": {
 			situation{noRedirects: true},
 			conduct{mustStay: true, ignoresBindings: true, judgesShares: true},

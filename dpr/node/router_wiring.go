@@ -33,9 +33,9 @@ type wiring struct {
 	*components
 
 	// The router sets these three, and apply passes them on to the datapath.
-	checkpoint []byte   // what the next router should know of the cluster
-	takenOver  []string // the peers that this host has taken over, as of the checkpoint
-	isFinal    bool     // no router will adopt the flows
+	checkpoint  []byte // what the next router should know of the cluster
+	hasTakeover bool   // this host has taken over a peer, as of the checkpoint
+	isFinal     bool   // no router will adopt the flows
 
 	// guardedUntil is until when the rules of SuppressResets may drop new flows after a boot. Until then the engine
 	// also drops the new flows that may belong to a session on a peer, since BPF would redirect them before those rules
@@ -113,19 +113,19 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 
 	holds, released := w.listHolds(s, v.cluster)
 	next := datapath.State{
-		Services:      services,
-		NeedRouter:    v.needRouter,
-		Persistent:    s.listPersistent(),
-		RenewsWait:    v.renewsWait,
-		KnownSessions: v.knownSessions,
-		Peers:         w.enginePeers,
-		Shared:        w.shared,
-		Keys:          s.keyring.Signers(),
-		Timeouts:      s.Timeouts,
-		Holds:         holds,
-		Checkpoint:    w.checkpoint,
-		TakenOver:     w.takenOver,
-		Final:         w.isFinal,
+		Services:        services,
+		NeedRouter:      v.needRouter,
+		Persistent:      s.listPersistent(),
+		RenewsWait:      v.renewsWait,
+		KnownSessions:   v.knownSessions,
+		Peers:           w.enginePeers,
+		Shared:          w.shared,
+		Keys:            s.keyring.Signers(),
+		Timeouts:        s.Timeouts,
+		Holds:           holds,
+		Checkpoint:      w.checkpoint,
+		KeepsCheckpoint: w.keepsCheckpoint(v),
+		Final:           w.isFinal,
 	}
 	isUpToDate := !w.failed && reflect.DeepEqual(next, w.applied)
 	if isUpToDate {
@@ -140,6 +140,12 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	w.unsolicited = append(w.unsolicited, w.flows.EndHolds(released, v.cluster.Hold)...)
 	return peersErr
 }
+
+// keepsCheckpoint reports whether the next router needs the checkpoint, even if nothing else keeps the datapath in the
+// kernel. That router may have no other way to learn of a takeover. And a program whose clients skip the wait is probably
+// being deployed: without the checkpoint, its successor would never take over a peer that dies meanwhile, and would wait
+// for Config.MoveAddr as after a boot.
+func (w *wiring) keepsCheckpoint(v *view) bool { return w.hasTakeover || v.skipsWait }
 
 // withTakeovers adds the addresses that this host has taken over, or has just handed back, to the services that their
 // owners offer there. It skips removed services. It changes services in place, and returns that slice.

@@ -166,6 +166,10 @@ type role struct {
 	Datapath node.Datapath
 	// Faults gives the node the services of a faultWorld.
 	Faults bool
+	// AllKinds gives the node the services of serviceKinds instead.
+	AllKinds bool
+	// Embeds makes a child stand for a program with a node inside, and not for the command.
+	Embeds bool
 }
 
 func (h *host) role(sendTo string) role {
@@ -195,6 +199,9 @@ func (r role) config() node.Config {
 	}
 	if r.Faults {
 		r.addFaultServices(&cfg)
+	}
+	if r.AllKinds {
+		cfg.Services = r.serviceKinds()
 	}
 	return cfg
 }
@@ -429,7 +436,9 @@ func (r role) run() error {
 	if err != nil {
 		return err
 	}
-	n.Control().SetStandalone()
+	if !r.Embeds {
+		n.Control().SetStandalone()
+	}
 	done := make(chan error, 1)
 	go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
 	tick := time.NewTicker(poll)

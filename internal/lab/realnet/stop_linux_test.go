@@ -413,7 +413,7 @@ func (w *stopWorld) startUDPFlows(t *testing.T) (sockets []net.PacketConn, flows
 }
 
 // openUDPFlow returns a flow that the named host serves.
-func (w *stopWorld) openUDPFlow(t *testing.T, to netip.AddrPort, server string) net.Conn {
+func (w *world) openUDPFlow(t *testing.T, to netip.AddrPort, server string) net.Conn {
 	for range polls(t, "a UDP flow that "+server+" serves") {
 		c, err := w.client.DialContext(t.Context(), "udp", to.String())
 		require.NoError(t, err)

@@ -1,0 +1,236 @@
+package realnet
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// serviceKinds returns a service of each kind that matters for who waits between two routers. The first is plain UDP.
+func (r role) serviceKinds() []node.Service {
+	services := []node.Service{
+		{Name: "udp", Proto: dpr.UDP},
+		{Name: "udp-persistent", Proto: dpr.UDP, Persistence: time.Minute},
+		{Name: "quic", Proto: dpr.UDP, QUIC: true},
+		{Name: "udp-check", Proto: dpr.UDP, Check: alwaysHealthy},
+		{Name: "udp-backup", Proto: dpr.UDP, Backup: []string{"c"}},
+		{Name: "udp-strict", Proto: dpr.UDP, RefuseIfNoneHealthy: true},
+		{Name: "udp-no-weight", Proto: dpr.UDP},
+		{Name: "tcp", Proto: dpr.TCP},
+		{Name: "tcp-persistent", Proto: dpr.TCP, Persistence: time.Minute},
+	}
+	for i := range services {
+		s := &services[i]
+		s.Port = uint16(7000 + i)
+		s.Policy = r.policy()
+		if s.Name == "udp-no-weight" && r.ID == "a" {
+			s.Weight = new(0)
+		}
+	}
+	return services
+}
+
+// serveAll starts a server for each service, and returns the function that stops them.
+func (h *host) serveAll(t *testing.T, services []node.Service) (stop func()) {
+	var sockets []io.Closer
+	for _, s := range services {
+		address := fmt.Sprint(":", s.Port)
+		if s.Proto == dpr.TCP {
+			ln, err := h.Listen("tcp", address) // The kernel completes the handshakes.
+			require.NoError(t, err)
+			sockets = append(sockets, ln)
+			continue
+		}
+		socket, err := h.ListenPacket("udp", address)
+		require.NoError(t, err)
+		go replyWith(socket, h.Name())
+		sockets = append(sockets, socket)
+	}
+	stop = func() {
+		for _, socket := range sockets {
+			socket.Close()
+		}
+	}
+	t.Cleanup(stop)
+	return stop
+}
+
+// listWaiting returns the names of the services at which no new flow reaches a host's server, in the first half of the
+// time for which clients may have to wait.
+func (w *world) listWaiting(t *testing.T, h *host, services []node.Service) (waiting []string) {
+	isServed := func(s node.Service) bool {
+		ctx, cancel := context.WithTimeout(t.Context(), period)
+		defer cancel()
+		network := "udp"
+		if s.Proto == dpr.TCP {
+			network = "tcp"
+		}
+		c, err := w.client.DialContext(ctx, network, h.at(s.Port).String())
+		if err != nil {
+			return false
+		}
+		defer c.Close()
+		return s.Proto == dpr.TCP || queryName(c) == h.Name()
+	}
+	giveUpAt := time.Now().Add(choice.MaxRestartTime / 2)
+	served := make([]bool, len(services))
+	var clients sync.WaitGroup
+	for i, s := range services {
+		clients.Go(func() {
+			for !served[i] && time.Now().Before(giveUpAt) {
+				served[i] = isServed(s)
+			}
+		})
+	}
+	clients.Wait()
+	for i, s := range services {
+		if !served[i] {
+			waiting = append(waiting, s.Name)
+		}
+	}
+	return waiting
+}
+
+// shareAddr gives a host an address that it does not announce, and adds it to the services of cfg.
+func (h *host) shareAddr(t *testing.T, cfg *node.Config) {
+	shared, err := netlink.ParseAddr("203.0.113.100/32")
+	require.NoError(t, err)
+	loopback, err := h.Netlink().LinkByName("lo")
+	require.NoError(t, err)
+	require.NoError(t, h.Netlink().AddrAdd(loopback, shared))
+	cfg.Interfaces = []string{"eth0"}
+	for i := range cfg.Services {
+		cfg.Services[i].Addrs = []netip.Addr{h.addr, netip.MustParseAddr(shared.IP.String())}
+	}
+}
+
+// This is the table of whose new flows wait for the next router. The router of a ends, and b could serve everybody. Then a
+// has a server for each service: the old one, or its successor.
+func TestWhoWaitsForTheNextRouter(t *testing.T) {
+	t.Parallel()
+	always := []string{"udp-persistent", "quic", "udp-no-weight", "tcp-persistent"}
+	udpNotPlain := []string{"udp-check", "udp-backup", "udp-strict"}
+	everybody := slices.Concat(always, udpNotPlain, []string{"udp", "tcp"})
+	for name, tt := range map[string]struct {
+		isCommand, isKilled bool
+		serversStopFirst    bool // otherwise their sockets stay open, as when a successor has inherited them
+		drains, sharesAddr  bool
+		waiting             []string
+	}{
+		"a program closes before its servers": {waiting: slices.Concat(always, udpNotPlain)},
+		"a program closes after its servers":  {serversStopFirst: true, waiting: slices.Concat(always, udpNotPlain, []string{"tcp"})},
+		"a program closes in a drain":         {drains: true, waiting: everybody},
+		"a program shares its address":        {sharesAddr: true, serversStopFirst: true, waiting: everybody},
+		"a program is killed":                 {isKilled: true, waiting: always},
+		"the command ends alone":              {isCommand: true, waiting: always},
+		"the command ends after the servers":  {isCommand: true, serversStopFirst: true, waiting: everybody},
+		"the command is killed":               {isCommand: true, isKilled: true, waiting: always},
+	} {
+		for _, datapath := range []string{"BPF", "userspace=ab"} {
+			t.Run(name+", "+datapath, func(t *testing.T) {
+				logtest.Expect(t, logtest.Outage, logtest.ServerDown)
+				if !ownProcess(t) { // other tests' children would have the servers' sockets, too
+					return
+				}
+				w := newWorld(t, false, "a", "b")
+				a := w.hosts["a"]
+				b := w.hosts["b"]
+				prepare := func(h *host) (role, node.Config) {
+					r := h.role("b")
+					r.Pin = lab.PinDir(t)
+					r.AllKinds = true
+					r.Embeds = !tt.isCommand
+					cfg := r.config()
+					if tt.sharesAddr {
+						h.shareAddr(t, &cfg)
+					}
+					return r, cfg
+				}
+				_, peerConfig := prepare(b)
+				b.serveAll(t, peerConfig.Services)
+				b.open(t, peerConfig)
+
+				r, cfg := prepare(a)
+				stopServers := a.serveAll(t, cfg.Services)
+				var end func() error
+				switch {
+				case tt.isKilled:
+					end = a.start(t, r).Kill
+				case tt.isCommand:
+					a.open(t, cfg)
+					end = a.node.Close
+				default:
+					a.node = a.join(t, cfg)
+					end = a.node.Close
+				}
+				w.await(t)
+				w.openUDPFlow(t, a.at(cfg.Services[0].Port), "b")
+				if tt.drains {
+					a.node.Drain(node.StopServing)
+				}
+				time.Sleep(3 * period) // The kernel learns in a later round which services need the router.
+
+				if tt.serversStopFirst {
+					stopServers()
+				}
+				require.NoError(t, end())
+				if tt.serversStopFirst {
+					a.serveAll(t, cfg.Services)
+				}
+				require.ElementsMatch(t, tt.waiting, w.listWaiting(t, a, cfg.Services))
+			})
+		}
+	}
+}
+
+// A program whose plain UDP server ends with it leaves its state, although no flow is open and no client waits. Otherwise
+// its next router would know no peer, and would wait for MoveAddr as after a boot.
+func TestIdleProgramLeavesItsCheckpoint(t *testing.T) {
+	t.Parallel()
+	for _, datapath := range []string{"BPF", "userspace=ab"} {
+		t.Run(datapath, func(t *testing.T) {
+			logtest.Expect(t, logtest.Outage, logtest.ServerDown)
+			if !ownProcess(t) {
+				return
+			}
+			w := newWorld(t, false, "a", "b")
+			var cfg node.Config
+			for _, h := range []*host{w.hosts["b"], w.hosts["a"]} {
+				r := h.role("b")
+				r.Pin = lab.PinDir(t)
+				cfg = r.config()
+				cfg.Services = r.serviceKinds()[:1]
+				h.serveAll(t, cfg.Services)
+				h.node = h.join(t, cfg)
+			}
+			a := w.hosts["a"]
+			require.NoError(t, a.node.WaitReady(withTimeout(t, limit)))
+			require.NoError(t, a.node.Close())
+
+			var isAwaited atomic.Bool
+			cfg.MoveAddr = func(ctx context.Context, _ netip.Addr) error {
+				if _, hasDeadline := ctx.Deadline(); hasDeadline { // Only the move for which Start waits has one.
+					isAwaited.Store(true)
+				}
+				return nil
+			}
+			a.join(t, cfg)
+			require.False(t, isAwaited.Load())
+		})
+	}
+}
