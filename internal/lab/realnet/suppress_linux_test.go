@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -145,4 +146,66 @@ func TestGuardHoldsPersistentServices(t *testing.T) {
 		servedBy(t, w.client, a.at(persistent), "a")
 		require.Less(t, time.Since(guarded), choice.MaxHold, "the guard has outlasted the router's joining")
 	})
+}
+
+// A host without the guard boots, and MoveAddr returns long after the address has come back. A connection that a peer
+// serves at that address survives.
+func TestNoResetWhileMoveAddrRuns(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, logtest.ServerDown, "cannot be moved")
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		datapath  node.Datapath
+		v6, hangs bool
+	}{
+		"BPF":               {datapath: node.BPF},
+		"user space, IPv6":  {datapath: node.Userspace, v6: true},
+		"hangs, BPF, IPv6":  {datapath: node.BPF, v6: true, hangs: true},
+		"hangs, user space": {datapath: node.Userspace, hangs: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel() // most of it is waiting
+			w := newWorld(t, tt.v6, "a", "b")
+			a := w.hosts["a"]
+			b := w.hosts["b"]
+			a.serve(t, port)
+			b.serve(t, port)
+			peerConfig := b.role("").config()
+			peerConfig.Period = time.Second // b must not declare a dead while MoveAddr hangs.
+			b.open(t, peerConfig)
+			a.start(t, a.role("b"))
+			c := servedBy(t, w.client, a.at(port), "b")
+			require.NoError(t, c.echo())
+
+			require.NoError(t, w.lab.PowerOff(a.Host))
+			again, err := w.lab.AddHost("a", addrsOn(near, 1)...)
+			require.NoError(t, err)
+			a.Host = again
+			cfg := a.role("b").config()
+			cfg.Datapath = tt.datapath
+			hasArrived := make(chan struct{})
+			arrive := sync.OnceFunc(func() { close(hasArrived) })
+			mayReturn, letReturn := context.WithCancel(t.Context())
+			defer letReturn()
+			cfg.MoveAddr = func(context.Context, netip.Addr) error {
+				arrive()
+				<-mayReturn.Done()
+				return nil
+			}
+			var opening sync.WaitGroup
+			opening.Go(func() { a.open(t, cfg) })
+			defer opening.Wait()
+
+			<-hasArrived
+			client := c.LocalAddr().(*net.TCPAddr).AddrPort().Addr()
+			requireRefusal(t, a.Host, netip.AddrPortFrom(client, port), "the client learns the new MAC address")
+			echoed := make(chan error, 1)
+			go func() { echoed <- c.echo() }()
+			if tt.hangs {
+				opening.Wait()
+			}
+			eventually(t, "the segment is repeated, or answered", func() bool { return len(echoed) > 0 || c.info(t).Total_retrans > 1 })
+			letReturn()
+			require.NoError(t, <-echoed)
+		})
+	}
 }
