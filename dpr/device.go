@@ -63,7 +63,11 @@ type FailOpener interface {
 	// it cannot keep up. The calls begin when packets have been waiting at the Stack for a second on end, and end two
 	// seconds after packets last had to wait. Only then does the Router learn whether the overload is over. FailOpen
 	// must neither block nor call the engine.
-	FailOpen()
+	//
+	// The new flows of the services in except must still reach Read, since this host's server would refuse them. These
+	// are the services whose snapshots give this host the flag lb.Unhealthy, and have an eligible peer. The list of
+	// names is usually empty, and belongs to the callee.
+	FailOpen(except []string)
 }
 
 // A Link is a Network of a [Router] that knows which peers it reaches in the mode L2. A Network that is only a PeerSetter

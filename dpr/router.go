@@ -245,7 +245,7 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 // that of Stack.
 func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
 	if stack, canFailOpen := r.Stack.(FailOpener); canFailOpen && loops[0].checkBehind(now) {
-		stack.FailOpen()
+		stack.FailOpen(r.Engine.view.Load().listMustRedirect())
 	}
 	stuck := false
 	for _, loop := range loops {

@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/lb"
 )
 
 func TestMain(m *testing.M) {
@@ -139,9 +140,13 @@ type backlog struct {
 	turns []time.Duration // when backlogs end and begin, in turn
 
 	failOpens []time.Duration // when FailOpen was called
+	except    []string        // the argument of its last call
 }
 
-func (b *backlog) FailOpen() { b.failOpens = append(b.failOpens, time.Since(b.began)) }
+func (b *backlog) FailOpen(except []string) {
+	b.failOpens = append(b.failOpens, time.Since(b.began))
+	b.except = except
+}
 
 func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
 	time.Sleep(10 * time.Millisecond)
@@ -181,6 +186,45 @@ func TestRouterFailsOpenOnlyAfterALongBacklog(t *testing.T) {
 			}
 			require.GreaterOrEqual(t, len(stack.failOpens), 8, "%s: four calls a second, for two seconds", name)
 			require.InDelta(t, tt.until.Seconds(), slices.Max(stack.failOpens).Seconds(), 0.3, name)
+		})
+	}
+}
+
+func TestServiceFailsOpenUnlessOnlyAPeerCanServe(t *testing.T) {
+	for name, tt := range map[string]struct {
+		own    lb.Flags
+		change func(peer *lb.Host)
+		except []string
+	}{
+		"the server is well":       {},
+		"the host drains":          {own: lb.Draining},
+		"the server is down":       {own: lb.Unhealthy, except: []string{"web"}},
+		"so is the peer's":         {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Unhealthy }},
+		"the peer drains":          {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Draining }},
+		"the peer is silent":       {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Stale }},
+		"the peer has no weight":   {own: lb.Unhealthy, change: func(h *lb.Host) { h.Weight = 0 }},
+		"the peer lacks addresses": {own: lb.Unhealthy, change: func(h *lb.Host) { h.Frontends = []netip.Addr{netip.IPv4Unspecified()} }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := newUpdated(t, dpr.L2)
+				require.NoError(t, b.offer("mail", peerAddr))
+				require.NoError(t, b.offer("web", peerAddr))
+				hosts := []lb.Host{selfHost, hostAt("h2", peerAddr)}
+				hosts[0].Flags |= tt.own
+				if tt.change != nil {
+					tt.change(&hosts[1])
+				}
+				require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now))
+
+				stack := &backlog{pipe: newPipe(), began: time.Now(), turns: []time.Duration{1100 * time.Millisecond}}
+				r := &dpr.Router{Engine: b.Engine, Stack: stack, Network: &link{pipe: newPipe()}}
+				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+				defer cancel()
+				require.NoError(t, r.Run(ctx))
+				require.NotEmpty(t, stack.failOpens)
+				require.Equal(t, tt.except, stack.except)
+			})
 		})
 	}
 }

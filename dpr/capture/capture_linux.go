@@ -35,10 +35,13 @@ type Device struct {
 	running panics.Group
 	log     *slog.Logger
 	lag     datapath.Lag
+	// failOpens passes the arguments of FailOpen to failOpenOnRequest.
+	failOpens chan []string
 
-	mu       sync.Mutex
-	services []dpr.Service
-	peers    []dpr.Peer
+	mu         sync.Mutex
+	services   []dpr.Service
+	peers      []dpr.Peer
+	needRouter []string // the services that the last FailOpen has left out
 }
 
 // maxListed is the room in each of the kernel's lists of flows. Unused room costs nothing.
@@ -58,7 +61,7 @@ func Open(cfg Config) (*Device, error) {
 		return nil, err
 	}
 	ctx, stop := panics.WithCancel(context.Background())
-	d := &Device{ctx: ctx, stop: stop, log: cmp.Or(cfg.Logger, slog.Default())}
+	d := &Device{ctx: ctx, stop: stop, log: cmp.Or(cfg.Logger, slog.Default()), failOpens: make(chan []string, 1)}
 	if err := d.open(cfg); err != nil {
 		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
 	}
@@ -66,6 +69,7 @@ func Open(cfg Config) (*Device, error) {
 	d.running.Go(ctx, func() { d.kernel.Run(ctx, onFlowsLost) })
 	d.running.Go(ctx, func() { d.sendHeartbeats(ctx) })
 	d.running.Go(ctx, func() { d.followNetwork(ctx) })
+	d.running.Go(ctx, func() { d.failOpenOnRequest(ctx) })
 	context.AfterFunc(ctx, func() {
 		if panics.Caught(ctx) != nil {
 			cfg.TUN.Close() // ends a Read that waits
@@ -135,7 +139,9 @@ func (d *Device) change(edit func()) error {
 	if err != nil {
 		return err
 	}
-	return d.kernel.Apply(steer.StateFor(view, d.services, d.peers))
+	state := steer.StateFor(view, d.services, d.peers)
+	state.NeedRouter = d.needRouter
+	return d.kernel.Apply(state)
 }
 
 // followNetwork applies the rules again when the host's interfaces, addresses or routes change, and now and then
@@ -164,11 +170,32 @@ func (d *Device) sendHeartbeats(ctx context.Context) {
 	}
 }
 
-// FailOpen leaves new flows to the kernel for 750 ms, and all their packets after that. A [dpr.Router] calls it while it
-// cannot keep up, and the log then says so. It does not block.
-func (d *Device) FailOpen() {
-	d.lag.Record(time.Now())
-	d.kernel.FailOpen()
+// FailOpen leaves new flows to the kernel for 750 ms, and all their packets after that. It leaves out the services that
+// except names, and keeps that list. A [dpr.Router] calls it while it cannot keep up, and the log then says so. It does
+// not block.
+func (d *Device) FailOpen(except []string) {
+	select {
+	case d.failOpens <- except:
+	default: // An earlier call still waits, and the next one comes soon.
+	}
+}
+
+// failOpenOnRequest does the work of FailOpen, which must not wait while the rules change.
+func (d *Device) failOpenOnRequest(ctx context.Context) {
+	var previous []string
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case except := <-d.failOpens:
+			if !slices.Equal(except, previous) {
+				_ = d.change(func() { d.needRouter = except }) // After an error, followNetwork tries again, and logs.
+				previous = except
+			}
+			d.kernel.FailOpen()
+			d.lag.Record(time.Now())
+		}
+	}
 }
 
 // Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the

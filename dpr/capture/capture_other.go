@@ -25,7 +25,7 @@ func (d *Device) SetServices([]dpr.Service) error { return errUnsupported }
 func (d *Device) SetPeers([]dpr.Peer) error { return errUnsupported }
 
 // FailOpen does nothing.
-func (d *Device) FailOpen() {}
+func (d *Device) FailOpen([]string) {}
 
 // Read returns an error.
 func (d *Device) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }

@@ -20,7 +20,7 @@
 //
 // The rules also fail open if the program runs, but cannot keep up; see [dpr.FailOpener]. The kernel then serves this
 // host's new clients, and the log warns. The flows that the engine has go on, and balancing resumes within a few seconds
-// of the overload's end.
+// of the overload's end. A service does not fail open while its server is unhealthy and a peer can take its clients.
 //
 // A flow that begins without the engine stays here, even if the server fails. Only its fragmented datagrams reach the engine.
 // If one of these comes while the overload lasts, the engine takes it for a new flow, and may redirect it.

@@ -17,13 +17,13 @@ import (
 )
 
 // overload makes a host fail open, as its Router does while it is behind. The function that it returns ends that.
-func (h *host) overload(t *testing.T) (end func()) {
+func (h *host) overload(t *testing.T, except ...string) (end func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	var calling sync.WaitGroup
 	calling.Go(func() {
 		for ctx.Err() == nil {
-			h.stack.FailOpen()
+			h.stack.FailOpen(except)
 			cadence.Sleep(ctx, 50*time.Millisecond)
 		}
 	})
@@ -57,6 +57,26 @@ func TestAnOverloadedHostServesItsNewClients(t *testing.T) {
 	w.a.awaitLog(t, "router-keeps-up")
 	w.dialAll(t, w.a, "b")
 	requireSameHosts(t, sessions)
+}
+
+func TestAnOverloadedHostStillRedirectsTheServicesThatNeedIt(t *testing.T) {
+	t.Parallel()
+	for service, want := range map[string]map[string]string{
+		"web": {"tcp": "b", "udp": "a"},
+		"dns": {"tcp": "a", "udp": "b"},
+	} {
+		t.Run(service, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, dpr.L2)
+			w.a.overload(t, service)
+			for _, addr := range addrsOf(w.a.Host) {
+				for network, host := range want {
+					s := w.dial(t, network, addr, 1)
+					require.Equal(t, host, s.host, s)
+				}
+			}
+		})
+	}
 }
 
 // A client dials a, which redirects it to b, and then dials b from the same port. Both flows have one tuple at b's server.

@@ -18,7 +18,7 @@ func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
 		require.False(t, n.lag.Check(now, n.cfg.Logger))
 
 		var relief dpr.FailOpener = stack{router: n}
-		relief.FailOpen()
+		relief.FailOpen(nil)
 		require.Equal(t, 1, s.failOpens)
 		require.NotZero(t, n.Status().LastBehind)
 		require.True(t, n.lag.Check(now.Add(time.Second), n.cfg.Logger), "the retransmissions of the last SYNs stay, too")

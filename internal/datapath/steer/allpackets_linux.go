@@ -86,7 +86,7 @@ func (r *ruleset) writeAllPackets(t *table) {
 	for _, list := range []connList{connsBypassed, connsDelivered} {
 		t.addSet(list.set, t.tupleType(), dynamicSet, sizeAttr(r.maxFlows))
 	}
-	for _, chain := range []string{"pause", "own_udp", "bypassed_udp", "engines_udp"} {
+	for _, chain := range []string{"pause", "servable_tcp", "servable_udp", "own_udp", "bypassed_udp", "engines_udp"} {
 		t.addChain(chain)
 	}
 
@@ -110,25 +110,25 @@ func (r *ruleset) writeAllOwn(t *table) {
 	t.addRule("own_fragments", t.laterFragment(), tryCapture)
 	for _, s := range r.Services {
 		isForService := slices.Concat(protocol(byte(s.Proto)), toPortOf(s))
-		if s.Proto == dpr.TCP {
-			t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo("own_tcp"))
-			continue
+		t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo(r.firstChainOf(s)))
+		if s.Proto == dpr.UDP {
+			t.addRuleFor("own_fragments", t.dst, s.Addrs, isForService, goTo("engines_udp")) // it must go where the later ones do
 		}
-		t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo("own_udp"))
-		t.addRuleFor("own_fragments", t.dst, s.Addrs, isForService, goTo("engines_udp")) // it must go where the later ones do
 	}
 	t.addRule("own_fragments", tryCapture)
 
 	flow := t.tuple()
-	t.addRule("own_tcp", isSYN, stale, connsBypassed.add(flow, connsBypassed.idleTime))
-	t.addRule("own_tcp", isSYN, fresh, failOpen, notIn(flow, connsDelivered.set), notIn(flow, connsBypassed.set),
+	t.addRule("servable_tcp", isSYN, fresh, failOpen, notIn(flow, connsDelivered.set), notIn(flow, connsBypassed.set),
 		connsBypassed.add(flow, handshakeTime))
+	t.addRule("servable_tcp", goTo("own_tcp"))
+	t.addRule("own_tcp", isSYN, stale, connsBypassed.add(flow, connsBypassed.idleTime))
 	connsBypassed.addRenewals(t, "own_tcp", flow)
 	t.addRule("own_tcp", in(flow, connsBypassed.set), accept)
 	t.addRule("own_tcp", hasAnyFlag(header.RST), pause) // the engine will know whose it is
 	t.addRule("own_tcp", tryCapture)
 
-	t.addRule("own_udp", failOpen, listArrived.lacks(flow), listDelivered.lacks(flow), goTo("bypassed_udp"))
+	t.addRule("servable_udp", failOpen, listArrived.lacks(flow), listDelivered.lacks(flow), goTo("bypassed_udp"))
+	t.addRule("servable_udp", goTo("own_udp"))
 	t.addRule("own_udp", listBypassed.lacks(flow), goTo("engines_udp"))
 	t.addRule("own_udp", goTo("bypassed_udp"))
 	t.addRule("bypassed_udp", listBypassed.note())
@@ -140,6 +140,20 @@ func (r *ruleset) writeAllOwn(t *table) {
 		t.addRule("engines_udp", stale, in(flow, arrived), listDelivered.lacks(flow), pause)
 	}
 	t.addRule("engines_udp", tryCapture)
+}
+
+// firstChainOf returns the chain that gets a service's packets. Only the "servable" chains fail open in an overload.
+func (r *ruleset) firstChainOf(s dpr.Service) string {
+	needsRouter := slices.Contains(r.NeedRouter, s.Name)
+	switch {
+	case s.Proto == dpr.TCP && needsRouter:
+		return "own_tcp"
+	case s.Proto == dpr.TCP:
+		return "servable_tcp"
+	case needsRouter:
+		return "own_udp"
+	}
+	return "servable_udp"
 }
 
 // writeAllEgress adds the rules for the packets of this host's servers.
