@@ -63,6 +63,7 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	name, flags, err := askKernel(t)
 	d := descriptorOf(t)
 	file, isFile := d.(*os.File)
+	hasOffloads := flags&unix.IFF_VNET_HDR != 0
 	switch {
 	case errors.Is(err, os.ErrClosed):
 		return nil, fmt.Errorf("tun: the TUN to adopt must be open: %w", err)
@@ -72,15 +73,18 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 		return nil, fmt.Errorf("tun: %s is a TAP: open a TUN", name)
 	case hasPacketInfo(name):
 		return nil, fmt.Errorf("tun: %s puts packet information before its packets: open it with IFF_NO_PI", name)
-	case flags&unix.IFF_VNET_HDR != 0: // it was adopted before, or its owner has asked for offloads
+	case !isFile && !hasOffloads: // The device will use t's own Read, which may merge several queues.
+		return unsupported(fmt.Errorf("the descriptor in a %T cannot be replaced: give the *os.File itself", t))
+	case flags&unix.IFF_MULTI_QUEUE != 0: // Anybody who opens another queue later would get a share of the flows.
+		return nil, fmt.Errorf("tun: %s may have several queues, and only one would be read: "+
+			"open it without IFF_MULTI_QUEUE (water's MultiQueue)", name)
+	case hasOffloads: // it was adopted before, or its owner has asked for offloads
 		if err := control(d, checkAdopted); err != nil {
 			return nil, fmt.Errorf("tun: %s: %w", name, err)
 		}
 		return newInterface(d, name), nil
-	case !isFile:
-		return unsupported(fmt.Errorf("the descriptor in a %T cannot be replaced: give the *os.File itself", t))
-	case flags&(unix.IFF_MULTI_QUEUE|unix.IFF_PERSIST) != 0: // offloads would surprise its other users
-		return unsupported(fmt.Errorf("%s is persistent, or has several queues", name))
+	case flags&unix.IFF_PERSIST != 0: // offloads would surprise its other users
+		return unsupported(fmt.Errorf("%s is persistent", name))
 	}
 	return replaceDescriptor(file, name)
 }

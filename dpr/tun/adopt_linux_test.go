@@ -32,10 +32,13 @@ func TestAdoptedTUNIsFastOrSaysSo(t *testing.T) {
 		wrap   func(*water.Interface) io.ReadWriteCloser
 		isFast bool
 	}{
-		"water":          {wrap: asItIs, isFast: true},
-		"file":           {wrap: func(w *water.Interface) io.ReadWriteCloser { return w.ReadWriteCloser }, isFast: true},
-		"another type":   {wrap: func(w *water.Interface) io.ReadWriteCloser { return wrapper{w} }},
-		"several queues": {wrap: asItIs, params: water.PlatformSpecificParams{MultiQueue: true}},
+		"water":        {wrap: asItIs, isFast: true},
+		"file":         {wrap: func(w *water.Interface) io.ReadWriteCloser { return w.ReadWriteCloser }, isFast: true},
+		"another type": {wrap: func(w *water.Interface) io.ReadWriteCloser { return wrapper{w} }},
+		"a reader of queues": {
+			wrap:   func(w *water.Interface) io.ReadWriteCloser { return wrapper{w} },
+			params: water.PlatformSpecificParams{MultiQueue: true},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inNamespace(t, func() {
@@ -74,10 +77,12 @@ func TestAdoptAsksTheKernel(t *testing.T) {
 		flags   uint16
 		refusal string
 	}{
-		"plain":              {flags: plain},
-		"with a header":      {flags: plain | unix.IFF_VNET_HDR},
-		"packet information": {unix.IFF_TUN | unix.IFF_VNET_HDR, "open it with IFF_NO_PI"},
-		"TAP":                {unix.IFF_TAP | unix.IFF_NO_PI, "open a TUN"},
+		"plain":                           {flags: plain},
+		"with a header":                   {flags: plain | unix.IFF_VNET_HDR},
+		"packet information":              {unix.IFF_TUN | unix.IFF_VNET_HDR, "open it with IFF_NO_PI"},
+		"TAP":                             {unix.IFF_TAP | unix.IFF_NO_PI, "open a TUN"},
+		"queues, with a header":           {plain | unix.IFF_VNET_HDR | unix.IFF_MULTI_QUEUE, "without IFF_MULTI_QUEUE"},
+		"queues, with the wrapper's Read": {flags: plain | unix.IFF_MULTI_QUEUE},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inNamespace(t, func() {
@@ -95,6 +100,18 @@ func TestAdoptAsksTheKernel(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAdoptRefusesToReadOneOfSeveralQueues(t *testing.T) {
+	inNamespace(t, func() {
+		w := openWater(t, water.PlatformSpecificParams{MultiQueue: true})
+		defer w.Close()
+		for _, queue := range []io.ReadWriteCloser{w, w.ReadWriteCloser} {
+			_, err := Adopt(queue, nil)
+			require.ErrorContains(t, err, "without IFF_MULTI_QUEUE")
+		}
+		require.Positive(t, transfer(t, dpr.FromReadWriter(w), w), "its owner can still use it")
+	})
 }
 
 // A program may try again to start its router.

@@ -25,10 +25,14 @@ import (
 // These TUNs become as fast as one from [Open], and keep their names, indexes and settings:
 //   - one that has offloads already (IFF_VNET_HDR), such as the file of wireguard-go's, if t has the method SyscallConn.
 //     The device uses that descriptor, and never t's Read or Write.
-//   - an *os.File or an interface of github.com/songgao/water, unless it is persistent or has several queues.
+//   - an *os.File or an interface of github.com/songgao/water, unless it is persistent.
 //
 // For any other, t's Read and Write must carry one IP packet each, without a header. Adopt then logs a warning; a nil
 // log means slog.Default(). Adopt refuses a TAP, and a TUN with packet information.
+//
+// Adopt also refuses the two kinds above if they were opened with IFF_MULTI_QUEUE, even with only one queue so far. The
+// kernel spreads the flows over all queues, and the device would read only one. Any other type may have several queues,
+// but its Read must then return the packets of all.
 //
 // If a child process has inherited the TUN's descriptor, the interface is made anew, and keeps only its name.
 func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {

@@ -158,6 +158,36 @@ func TestUnintelligibleTUNFailsOpen(t *testing.T) {
 	servedBy(t, w.client, a.at(port), "b")
 }
 
+// A node refuses to read one queue of several. A reader of the program's own may merge them, so it gets only a warning.
+func TestTUNWithSeveralQueues(t *testing.T) {
+	logtest.Expect(t, "cannot have offloads", "several queues")
+	w := newWorld(t, false, "a", "b")
+	w.userspace = "ab"
+	a, b := w.hosts["a"], w.hosts["b"]
+	a.serve(t, port)
+	b.serve(t, port)
+	b.open(t, b.role("b").config())
+	open := func() (*water.Interface, error) {
+		return water.New(water.Config{DeviceType: water.TUN, PlatformSpecificParams: water.PlatformSpecificParams{MultiQueue: true}})
+	}
+
+	cfg := a.role("b").config()
+	cfg.RequireRouter = false
+	cfg.TUN = callOn(t, a, open)
+	err := a.Do(func() error {
+		_, err := node.Start(cfg)
+		return err
+	})
+	require.ErrorContains(t, err, "without IFF_MULTI_QUEUE")
+
+	log := logtest.NewChecked(t, "a")
+	cfg.Logger = log.Logger()
+	cfg.TUN = struct{ node.TUN }{callOn(t, a, open)}
+	a.node = a.join(t, cfg)
+	servedBy(t, w.client, a.at(port), "b")
+	require.Contains(t, log.String(), "several queues")
+}
+
 // Both hosts work with the TUNs of package water. When an owner closes its TUN, Run says so, and the host serves
 // its own clients.
 func TestWatersTUN(t *testing.T) {
