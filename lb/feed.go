@@ -13,7 +13,7 @@ import (
 //	lb.Feed{Reported: 7}             // a fixed count, as in a test
 //	lb.Feed{Live: lb.GaugeOf(&open)} // a count that the program keeps, as in a proxy
 type Feed struct {
-	// Reported is the number of established connections in the host's latest report.
+	// Reported is the number of established connections in the host's latest report, or the program's own figure.
 	Reported uint32
 	// LiveAtReport is the value of Live when that report arrived.
 	LiveAtReport int32
@@ -24,10 +24,16 @@ type Feed struct {
 	// each such flow that the entry host sees end. It has none of the peer's other connections. A bare engine also
 	// subtracts the flows that expire or are evicted, but a node of package dpr/node does not. So Live need not return
 	// to 0, and only its change since LiveAtReport means something. With the zero Gauge, Reported is not corrected.
+	// But if Reported counts connections, dpr.Engine.Update puts its own count in place of the zero Gauge; see
+	// LiveIsReported.
 	//
 	// For the local host, Live counts the connections that it serves now, whichever their entry host is. These may
 	// include handshakes in progress, and a brief UDP flow counts for only a second. Reported and LiveAtReport are 0.
 	Live Gauge
+	// LiveIsReported says of the local host that Live is the figure which it reports to its peers. Package loadinfo sets
+	// it. If that figure is not an engine's count, it is the program's own, such as the length of a queue. The peers are
+	// then taken to report the same kind of figure, and the engine leaves their Feeds as they are.
+	LiveIsReported bool
 	// Notice has the count that the host pushes whenever it changes, which takes the place of Reported. It is nil unless
 	// the entry host watches the host.
 	Notice *Notice

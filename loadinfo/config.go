@@ -25,7 +25,11 @@ type Config struct {
 	Services []Service
 	// Live returns a count of a service's connections; the method Live of dpr.Engine fits. If host is "", it
 	// counts the connections that this host serves. If host is a peer's ID, it counts those that this host has sent
-	// there and that have not ended, and may be the zero Gauge. Live must not call the Cluster.
+	// there and that have not ended, which corrects that peer's last report. Live must not call the Cluster.
+	//
+	// For "", Live may instead return a figure of the program's own, such as the length of a queue, if all hosts do so.
+	// For the peers it then returns the zero Gauge, and their figures are used as they are; see the example. If the
+	// Gauge for "" is an engine's, that engine puts its own counts in place of zero Gauges.
 	Live func(host, service string) lb.Gauge
 	// Peers are DNS names, or addresses with an optional port. They may include this host, so that all hosts can have
 	// the same list. Without a Transport, reports go to exactly these, and the default is the broadcast address of
