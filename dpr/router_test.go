@@ -202,6 +202,7 @@ func TestServiceFailsOpenUnlessOnlyAPeerCanServe(t *testing.T) {
 		"so is the peer's":         {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Unhealthy }},
 		"the peer drains":          {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Draining }},
 		"the peer is silent":       {own: lb.Unhealthy, change: func(h *lb.Host) { h.Flags = lb.Stale }},
+		"the peer is deaf":         {own: lb.Unhealthy, change: func(h *lb.Host) { h.Deaf = true }},
 		"the peer has no weight":   {own: lb.Unhealthy, change: func(h *lb.Host) { h.Weight = 0 }},
 		"the peer lacks addresses": {own: lb.Unhealthy, change: func(h *lb.Host) { h.Frontends = []netip.Addr{netip.IPv4Unspecified()} }},
 	} {

@@ -119,3 +119,14 @@ func (c *Config) describeSelf() reports.Self {
 	self.Frontends = slices.Compact(self.Frontends)
 	return self
 }
+
+// logDeafness says that this host hears no peer, or hears one again.
+func (c *Config) logDeafness(isDeaf bool) {
+	if !isDeaf {
+		c.Logger.Info("this host hears a peer now", "event", "host-hears")
+		return
+	}
+	c.Logger.Warn(fmt.Sprintf("this host hears no peer, so no engine redirects clients to it: if other hosts are running, "+
+		"let UDP port %d through this host's firewall (with gossip also TCP), and check that their Peers include %v", c.Port, c.Addr),
+		"event", "host-deaf", "peers", c.Peers)
+}

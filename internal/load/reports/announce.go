@@ -87,7 +87,7 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 		case now := <-wake.C:
 			t.Tick(now)
 			period, minInterval := pace()
-			next := t.peekReport()
+			next := t.peekReport(now)
 			if !now.Before(due) || isLargeChange(&lastSent, next) {
 				if r, ok := t.Report(now); ok {
 					r.Period = period
@@ -130,7 +130,7 @@ func (t *Table) sendFinalReport(send func(r *Report)) {
 // report.
 func isLargeChange(prev *Report, next Report) bool {
 	sameRouter := next.ID == prev.ID && next.Incarnation == prev.Incarnation && next.Node == prev.Node
-	sameState := next.State == prev.State && next.Final == prev.Final && next.Weight == prev.Weight
+	sameState := next.State == prev.State && next.Final == prev.Final && next.Deaf == prev.Deaf && next.Weight == prev.Weight
 	sameOffer := slices.Equal(next.Frontends, prev.Frontends) && len(next.Services) == len(prev.Services)
 	sameTakeovers := slices.Equal(next.Takeovers, prev.Takeovers)
 	if !sameRouter || !sameState || !sameOffer || !sameTakeovers {

@@ -57,7 +57,7 @@ func smallReport() Report {
 func largeReport() Report {
 	r := Report{
 		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
-		Cluster: math.MaxUint64, State: Draining, Final: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
+		Cluster: math.MaxUint64, State: Draining, Final: true, Deaf: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
 	r.TakeoverFlows = TakeoverFlows{Standby: math.MaxUint32, Count: math.MaxUint32}
 	for i := range MaxFrontends / 2 { // no more fit beside so many services
