@@ -3,6 +3,9 @@
 // with round-robin DNS alone. In a second run they also redirect connections. Each host can
 // serve a limited number of requests at a time, and clients dial some hosts more than others.
 //
+// This program is a demonstration of package dpr/node. It imports internal packages, so a copy does not build in
+// another module.
+//
 // With -net kernel each host is a network namespace with the kernel's TCP stack, a TUN, a
 // router and a web server. This needs permission to create network namespaces. With -net
 // memory the same engines run over links in memory, with gVisor's TCP stacks, on any system

@@ -2,6 +2,9 @@
 // would do with it, and why: the verdict, the reason for a drop, the state of the flow, and
 // which fields were rewritten.
 //
+// This program is a demonstration of package dpr. It imports internal packages, so a copy does not build in another
+// module.
+//
 //	replay -service web=tcp:80@198.51.100.1 -peer h2 -policy "send-to h2" web.pcap
 //
 // Without arguments it makes a small capture, and replays that.

@@ -1,6 +1,9 @@
 // Command simulate simulates clusters and shows the results. The simulator, internal/lab/sim, runs
 // the real policies and load tables of this module on simulated hosts.
 //
+// This program is a demonstration of package lb/policies. It imports internal packages, so a copy does not build in
+// another module.
+//
 //	simulate
 //	simulate -hosts 100 -period 5 -policy least-connections
 //	simulate -hosts 10 -sweep "period=0.5 1 2 5 10" -sweep "policy=least-connections power-of-d" -x period -plot out.svg

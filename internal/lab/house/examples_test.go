@@ -43,7 +43,11 @@ func publicExamples(t *testing.T, positions *token.FileSet) map[string][]*doc.Ex
 	return byFolder
 }
 
-// Each example, as the program that the documentation shows, compiles in another module.
+// copyable lists the programs in examples whose main.go the README offers for copying.
+var copyable = []string{"policy", "resources", "router", "webserver"}
+
+// Each Example function, as the program that the documentation shows, compiles in another module. So does the main.go
+// of each copyable program, without the other files of its folder.
 func TestExamplesCanBeCopied(t *testing.T) {
 	skip.Long(t, "it runs the compiler")
 	module := t.TempDir()
@@ -71,11 +75,27 @@ func TestExamplesCanBeCopied(t *testing.T) {
 			write(filepath.Join(dir, "Example"+e.Name, "main.go"), source.Bytes())
 		}
 	}
+	for _, name := range copyable {
+		write(filepath.Join(name, "main.go"), []byte(read(t, "examples/"+name+"/main.go")))
+	}
 	build := exec.Command("go", "build", "-mod=readonly", "./...")
 	build.Dir = module
 	build.Env = append(build.Environ(), "GOWORK="+filepath.Join(module, "go.work"))
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
+}
+
+// A reader who looks for code to copy learns from a program's first comment that it would not build elsewhere.
+func TestOtherExamplesSayThatTheyAreDemonstrations(t *testing.T) {
+	programs, err := filepath.Glob(filepath.Join(root, "examples/*/main.go"))
+	require.NoError(t, err)
+	require.NotEmpty(t, programs)
+	for _, path := range programs {
+		f, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.PackageClauseOnly|parser.ParseComments)
+		require.NoError(t, err)
+		isCopyable := slices.Contains(copyable, filepath.Base(filepath.Dir(path)))
+		require.Equal(t, !isCopyable, strings.Contains(f.Doc.Text(), "a demonstration of package"), path)
+	}
 }
 
 // Each public package shows how it is used, in an example whose output go test checks.
