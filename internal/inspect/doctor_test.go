@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"net/netip"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -45,7 +46,12 @@ func (w witnessRouter) Status() status.Status {
 	return s
 }
 
-func (witnessRouter) DropsPackets(context.Context, netip.AddrPort) bool { return false }
+func (w witnessRouter) Ping(context.Context, netip.AddrPort) doctor.Reply {
+	if w.errorFromX == syscall.ECONNREFUSED {
+		return doctor.Refused
+	}
+	return doctor.NoReply
+}
 
 func (w witnessRouter) Call(ctx context.Context, host, _ string, request, response any) error {
 	if host == "x" {
@@ -70,10 +76,11 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 		want                 string
 		isOnly               bool
 	}{
-		"only its failover peers know": {all, []string{"b", "c"}, context.DeadlineExceeded, "x is unreachable from b, c: it is switched off", true},
-		"it was the only peer":         {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
-		"nobody knows":                 {all, nil, context.DeadlineExceeded, "in the firewalls", false},
-		"it is back without router":    {all, []string{"b", "c"}, syscall.ECONNREFUSED, "no router is running there", false},
+		"only its failover peers know":    {all, []string{"b", "c"}, context.DeadlineExceeded, "x is unreachable from b, c: it is switched off", true},
+		"it was the only peer":            {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
+		"nobody knows":                    {all, nil, context.DeadlineExceeded, "in the firewalls", false},
+		"all have given up on its router": {all, all, syscall.ECONNREFUSED, "no router is running there", false},
+		"it is back without router":       {all, []string{"b", "c"}, syscall.ECONNREFUSED, "no router is running there", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -81,6 +88,7 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 				response := httptest.NewRecorder()
 				router.inspector().current().serveDoctor(response, httptest.NewRequest("GET", "/api/doctor", nil))
 				require.Contains(t, response.Body.String(), tt.want)
+				require.Equal(t, tt.isOnly, strings.Contains(response.Body.String(), "switched off"))
 				var list []doctor.Finding
 				require.NoError(t, json.Unmarshal(response.Body.Bytes(), &list))
 				aboutX := slices.DeleteFunc(list, func(f doctor.Finding) bool { return f.Peer != "x" })

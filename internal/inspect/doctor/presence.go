@@ -13,6 +13,21 @@ const (
 	peerIsUnreachable Presence = "unreachable"
 )
 
+// A Reply is what the machine of a silent peer does with a ping, which is a TCP connection to its control channel.
+type Reply int
+
+// The replies.
+const (
+	// NoReply means that the machine may be off.
+	NoReply Reply = iota
+	// OnlyARP means that it replies to ARP or neighbour discovery, but drops the ping.
+	OnlyARP
+	// Refused means that its kernel refuses the ping, since no router runs there.
+	Refused
+	// Accepted means that a router listens there.
+	Accepted
+)
+
 // MergeUnreachable takes the findings of all hosts, and leaves only one about each host that some find unreachable, that
 // none finds on, and that has no findings of its own. Hosts that are not its failover peers may have no verdict yet,
 // and then they suspect firewalls and keys.
