@@ -159,3 +159,44 @@ func restartReplica(s *site) {
 	awaitAnswer(s.host(1).machine, "info replication", "state=online", 2)
 	require.Equal(s.t, "OK\n", s.client.shell(fmt.Sprint("redis-cli -h ", writeAt.Addr4(), " set key value")))
 }
+
+// A host's own programs never leave an address that it has on lo, so balance_peers does nothing there.
+func TestBalancePeersAtVirtualAddress(t *testing.T) {
+	t.Parallel()
+	logtest.Expect(t, "event=peers-unbalanced")
+	h := newLAN(t, "a").hosts[0]
+	configure := func(settings string) {
+		h.config["services"] = "[{name: web, port: 80, " + settings + "}]"
+	}
+	h.config["interfaces"] = "[eth0]"
+	h.shell(`ip addr add 10.2.0.50/24 dev eth0
+		ip addr add 10.2.0.51/32 dev lo
+		ip addr add 10.2.0.52/32 dev lo; ip addr add 10.2.0.52/32 dev eth0
+		ip addr add fd02::53/128 dev lo`)
+	const warning = "service web has balance_peers, but "
+	for name, tt := range map[string]struct {
+		settings string
+		warnsOf  string
+	}{
+		"an address of its own":          {"addrs: [10.2.0.50], balance_peers: yes", ""},
+		"without balance_peers":          {"addrs: [10.2.0.51]", ""},
+		"on lo":                          {"addrs: [10.2.0.1, 10.2.0.51], balance_peers: yes", "10.2.0.51"},
+		"keepalived has chosen the host": {"addrs: [10.2.0.52], balance_peers: yes", "10.2.0.52"},
+		"IPv6":                           {`addrs: ["fd02::53"], balance_peers: yes`, "fd02::53"},
+	} {
+		configure(tt.settings)
+		out := h.mustCarom("check")
+		require.Equal(t, tt.warnsOf != "", strings.Contains(out, "warning: "+warning+tt.warnsOf), "%s: %s", name, out)
+	}
+
+	configure("addrs: [10.2.0.51], balance_peers: yes")
+	h.startRouter()
+	h.awaitLine("doctor", warning+"10.2.0.51")
+	h.follow("systemctl reload carom")
+	configure("addrs: [10.2.0.52], balance_peers: yes")
+	h.follow("systemctl reload carom")
+	await(t, "the log warns of the new address", func() (string, bool) {
+		return h.router.Output(), strings.Contains(h.router.Output(), warning+"10.2.0.52")
+	})
+	require.Equal(t, 1, strings.Count(h.router.Output(), warning+"10.2.0.51"), "the start warns, and a reload does not repeat that")
+}

@@ -3,6 +3,7 @@ package network
 import (
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -184,6 +185,33 @@ func (h *Host) MissingAddrs(addrs []netip.Addr) (lost []netip.Addr) {
 		}
 	}
 	return lost
+}
+
+// VirtualAddrs implements Stack. It cannot use the cache, which has one interface for each address: the host that
+// keepalived has chosen has the address on two.
+func (h *Host) VirtualAddrs(addrs []netip.Addr) (virtual []netip.Addr) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed || len(addrs) == 0 {
+		return nil
+	}
+	all, _ := RetryDump(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
+	for _, a := range addrs {
+		isVirtual := func(own netlink.Addr) bool { return addrOf(&own) == a && h.isLoopbackOrDummy(own.LinkIndex) }
+		if slices.ContainsFunc(all, isVirtual) {
+			virtual = append(virtual, a)
+		}
+	}
+	return virtual
+}
+
+// isLoopbackOrDummy reports whether the interface with an index leads nowhere. The caller holds mu.
+func (h *Host) isLoopbackOrDummy(index int) bool {
+	link, err := h.nl.LinkByIndex(index)
+	if err != nil {
+		return false
+	}
+	return link.Attrs().Flags&net.FlagLoopback != 0 || link.Type() == "dummy"
 }
 
 // isRoutedHere reports whether the kernel accepts an address because of a local route, as some clouds set up.
