@@ -275,5 +275,6 @@ func TestAdviceNamesWhatADryRunLacks(t *testing.T) {
 		require.Len(t, found, 1)
 		require.Equal(t, !run.HasPersistence, strings.Contains(found[0].Text, "set persistence"), found[0].Text)
 		require.Equal(t, !run.HasDirect, strings.Contains(found[0].Text, "list them in direct"), found[0].Text)
+		require.Equal(t, !run.HasDirect, strings.Contains(found[0].Text, "an old balancer"), found[0].Text)
 	}
 }

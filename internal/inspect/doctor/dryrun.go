@@ -57,7 +57,7 @@ func listPrecautions(hosts []dryRunHost) string {
 		steps = append(steps, fmt.Sprintf("wait %v more, until the routers know which host has each client's session", left.Truncate(time.Second)+time.Second))
 	}
 	if slices.ContainsFunc(hosts, func(h dryRunHost) bool { return !h.HasDirect }) {
-		steps = append(steps, "if monitors or scripts must reach the host that they dial, list them in direct")
+		steps = append(steps, "if an old balancer still has users, or if monitors or scripts must reach the host that they dial, list them in direct")
 	}
 	if len(steps) == 0 {
 		return ""
