@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
@@ -99,4 +101,50 @@ func TestStrictServerAwaitsItsFirstCheck(t *testing.T) {
 		runUntilEnd(t, n.followHealth)
 		require.True(t, n.table.Members(time.Now())[0].Services[0].Healthy)
 	})
+}
+
+func TestWhyAHostTakesNothingOver(t *testing.T) {
+	for name, tt := range map[string]struct {
+		isTurnedOff, isDryRun, lacksPrivileges bool
+		want                                   status.NoTakeover
+	}{
+		"it takes over":                  {},
+		"turned off":                     {isTurnedOff: true, want: status.TurnedOff},
+		"a dry run":                      {isDryRun: true, want: status.InDryRun},
+		"turned off, in a dry run":       {isTurnedOff: true, isDryRun: true, want: status.TurnedOff},
+		"setuid":                         {lacksPrivileges: true, want: status.LostPrivileges},
+		"setuid, in a dry run":           {isDryRun: true, lacksPrivileges: true, want: status.LostPrivileges},
+		"setuid, where it is turned off": {isTurnedOff: true, lacksPrivileges: true, want: status.LostPrivileges},
+	} {
+		cfg := smallConfig()
+		cfg.NoTakeover = tt.isTurnedOff
+		n := new(stub).nodeWith(t, cfg)
+		n.parts.checkPrivileges = func() privilegeLoss { return privilegeLoss{stopsTakeovers: tt.lacksPrivileges} }
+		n.pauseTakeovers(tt.isDryRun)
+		n.refreshOwnReport()
+		require.Equal(t, tt.want, n.Status().NoTakeover, name)
+		require.Equal(t, tt.want != "", n.Status().Members[0].NoTakeover, "%s: its reports", name)
+	}
+}
+
+// A program that changes its effective user only for a while gets its privileges back.
+func TestPrivilegesComeAndGo(t *testing.T) {
+	s := new(stub)
+	n := s.node(t)
+	for _, step := range []struct {
+		loss privilegeLoss
+		logs string
+	}{
+		{privilegeLoss{}, "^$"},
+		{privilegeLoss{warning: "some"}, "level=WARN msg=some .*event=privileges-lost"},
+		{privilegeLoss{warning: "all", stopsTakeovers: true}, "level=WARN msg=all .*event=privileges-lost"},
+		{privilegeLoss{warning: "all", stopsTakeovers: true}, "^$"},
+		{privilegeLoss{}, "level=INFO .*event=privileges-back"},
+	} {
+		n.parts.checkPrivileges = func() privilegeLoss { return step.loss }
+		n.refreshOwnReport()
+		require.Regexp(t, step.logs, s.logged())
+		require.Equal(t, step.loss.warning, n.Status().PrivilegeWarning)
+		require.Equal(t, step.loss.stopsTakeovers, n.Status().Members[0].NoTakeover)
+	}
 }

@@ -40,12 +40,12 @@ func TestFindObstacle(t *testing.T) {
 			s.Members[2].State = reports.Down
 		}, "no peer that could"},
 		"a dry run behind a source filter": {dpr.TunnelAndBack, func(s *Status) {
-			s.Settings.TakeoversPaused = true
+			s.NoTakeover = InDryRun
 			s.Members[1].NoTakeover = true
 			s.Members[2].NoTakeover = true
 		}, "lets no host send"},
 		"a dry run": {dpr.L2, func(s *Status) {
-			s.Settings.TakeoversPaused = true
+			s.NoTakeover = InDryRun
 			s.Members[1].NoTakeover = true
 			s.Members[2].NoTakeover = true
 		}, "a dry run begins no takeover"},
