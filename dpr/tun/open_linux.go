@@ -91,7 +91,7 @@ func remedy(err error) string {
 	case errors.Is(err, unix.EACCES):
 		return ": run as root, or give this user the right to open it"
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENODEV):
-		return ": load the kernel's module (modprobe tun), or give the container the device (Docker: --device=" + device + ")"
+		return ": " + setting.HowToLoad("tun", "CONFIG_TUN") + "; a container needs the device (Docker: --device=" + device + ")"
 	case errors.Is(err, unix.EBUSY):
 		return ": another process has this interface, choose another name"
 	case errors.Is(err, unix.EINVAL):

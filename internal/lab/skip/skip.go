@@ -5,6 +5,7 @@ package skip
 import (
 	"fmt"
 	"hash/crc32"
+	"net"
 	"os"
 	"os/exec"
 	"runtime"
@@ -44,6 +45,17 @@ func Without(t TB, command string) string {
 		Missing(t, fmt.Errorf("there is no %s: install it", command))
 	}
 	return path
+}
+
+// WithoutIPv6 skips a test like Missing if it cannot open a socket at ::1.
+func WithoutIPv6(t TB) {
+	t.Helper()
+	socket, err := net.ListenUDP("udp6", &net.UDPAddr{IP: net.IPv6loopback})
+	if err != nil {
+		Missing(t, fmt.Errorf("there is no IPv6 on loopback: %w", err))
+		return
+	}
+	socket.Close()
 }
 
 // Unset skips a test like Missing if an environment variable is empty, and otherwise returns its value. The argument

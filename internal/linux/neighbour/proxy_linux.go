@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 const (
@@ -114,7 +115,7 @@ func (s *Proxy) open() (err error) {
 	if len(s.ifi.HardwareAddr) != 6 {
 		return errors.New("it is not an Ethernet interface, so it has no neighbours")
 	}
-	if s.nl, err = netlink.NewHandle(netlink.FAMILY_ALL); err != nil {
+	if s.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
 		return err
 	}
 	if s.arp, err = listen(s.ifi, unix.ETH_P_ARP, noFrames); err != nil {
@@ -136,6 +137,9 @@ func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.Pa
 		return nil, err
 	}
 	conn, err := packet.Listen(ifi, packet.Datagram, protocol, &packet.Config{Filter: filter})
+	if errors.Is(err, unix.EAFNOSUPPORT) {
+		return nil, fmt.Errorf("%w: %s", err, setting.HowToGetPacketSockets)
+	}
 	if err != nil {
 		return nil, err
 	}

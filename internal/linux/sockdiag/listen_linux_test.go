@@ -9,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // unusedPort returns a port that is free on all addresses. One that the kernel picks for a single address may be in
@@ -26,10 +28,14 @@ func unusedPort(t *testing.T, network string) int {
 	return ln.Addr().(*net.TCPAddr).Port
 }
 
+// requireUDPDiag skips a test if the kernel lacks the optional module that lists UDP sockets.
+func requireUDPDiag(t *testing.T, s *Socket) {
+	t.Helper()
+	skip.Missing(t, s.dump(selection{protocol: unix.IPPROTO_UDP}, func([]byte) {}))
+}
+
 func TestHasListener(t *testing.T) {
-	s, err := Open()
-	require.NoError(t, err)
-	defer s.Close()
+	s := openForTest(t)
 	for _, row := range []struct {
 		network, at string
 		gets        [3]bool // at 127.0.0.1, 127.0.0.2 and ::1
@@ -42,10 +48,15 @@ func TestHasListener(t *testing.T) {
 		{"udp", ":", [3]bool{true, true, true}},
 	} {
 		t.Run(row.network+" "+row.at, func(t *testing.T) {
+			if row.gets[2] {
+				skip.WithoutIPv6(t)
+			}
 			protocol, port := uint8(unix.IPPROTO_TCP), unusedPort(t, row.network[:3])
 			var socket io.Closer
+			var err error
 			if row.network[:3] == "udp" {
 				protocol = unix.IPPROTO_UDP
+				requireUDPDiag(t, s)
 				socket, err = net.ListenPacket(row.network, row.at+strconv.Itoa(port))
 			} else {
 				socket, err = net.Listen(row.network, row.at+strconv.Itoa(port))
@@ -62,9 +73,8 @@ func TestHasListener(t *testing.T) {
 }
 
 func TestWideRangeNeedsNoMoreRequests(t *testing.T) {
-	s, err := Open()
-	require.NoError(t, err)
-	defer s.Close()
+	s := openForTest(t)
+	requireUDPDiag(t, s)
 	for network, protocol := range map[string]uint8{"tcp": unix.IPPROTO_TCP, "udp": unix.IPPROTO_UDP} {
 		first := uint16(unusedPort(t, network))
 		before := s.conn.Seq
@@ -72,4 +82,13 @@ func TestWideRangeNeedsNoMoreRequests(t *testing.T) {
 		require.NoError(t, err)
 		require.LessOrEqual(t, int(s.conn.Seq-before), 4, "for each family, one for the first port and one for the rest")
 	}
+}
+
+// The kernel has no module for an experimental protocol, so it responds as a kernel without tcp_diag does for TCP.
+func TestMissingModuleIsNoEmptyList(t *testing.T) {
+	const experimental = 253
+	openForTest(t)
+	s, err := open(experimental)
+	require.ErrorContains(t, err, "the kernel cannot list sockets")
+	require.Nil(t, s)
 }

@@ -57,6 +57,15 @@ func StripPackageNames(text string) string {
 	return strings.Join(lines, "\n")
 }
 
+// HowToLoad says how a host gets a feature of Linux, from the name of its module and of its configuration option.
+func HowToLoad(module, option string) string {
+	return fmt.Sprintf("load the kernel's module (modprobe %s), or use a kernel with %s", module, option)
+}
+
+// HowToGetPacketSockets is the remedy if opening a packet socket fails with EAFNOSUPPORT. systemd's
+// RestrictAddressFamilies causes that error, too.
+var HowToGetPacketSockets = HowToLoad("af_packet", "CONFIG_PACKET") + ", and let the service use AF_PACKET"
+
 // HowToGet says how this process can get capabilities that it lacks, such as "CAP_NET_ADMIN". Root lacks one only if a
 // container or a service manager has taken it away.
 func HowToGet(capabilities ...string) string {
