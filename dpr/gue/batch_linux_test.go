@@ -57,7 +57,7 @@ func receive(t *testing.T, u *Uplink, bytes int) (all []message) {
 
 func TestGSOIsOnlyForPeersThatOfferGRO(t *testing.T) {
 	const bytes = 5 * (headerLen + 1040)
-	for _, addr := range []string{"127.0.0.1", "::1"} {
+	eachLoopback(t, func(t *testing.T, addr string) {
 		a, b := pair(t, addr, Config{GRO: true})
 		messages := func() int {
 			write(t, a, gsoPacket(5000, 1000))
@@ -72,7 +72,7 @@ func TestGSOIsOnlyForPeersThatOfferGRO(t *testing.T) {
 		b.gro = false
 		greet(t, a, b)
 		require.Equal(t, 5, messages(), "the peer has changed")
-	}
+	})
 }
 
 func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
@@ -148,7 +148,7 @@ func TestBatchesKeepTheirOrder(t *testing.T) {
 }
 
 func TestPaddingAndTOSAreOnTheWire(t *testing.T) {
-	for _, addr := range []string{"127.0.0.1", "::1"} {
+	eachLoopback(t, func(t *testing.T, addr string) {
 		a, b := pair(t, addr, Config{})
 		p := packet(dprtest.TCP(client6, server6, dprtest.Options{Flags: dprtest.SYN, TOS: 0xba}), peerB)
 		p.Len = 1400
@@ -156,7 +156,7 @@ func TestPaddingAndTOSAreOnTheWire(t *testing.T) {
 		m := receive(t, b, 1)[0]
 		require.Len(t, m.b, headerLen+1400)
 		require.EqualValues(t, 0xba, m.tos)
-	}
+	})
 }
 
 func TestCongestionIsPassedOn(t *testing.T) {

@@ -29,7 +29,7 @@ func readBehind(t *testing.T, a, b *Uplink) {
 }
 
 func TestControlMessages(t *testing.T) {
-	for _, addr := range []string{"127.0.0.1", "::1"} {
+	eachLoopback(t, func(t *testing.T, addr string) {
 		for _, cfg := range []Config{{}, {DeferControl: true}, {DeferControl: true, GRO: true}} {
 			a, b := pair(t, addr, cfg)
 			got := collect(t, b)
@@ -41,7 +41,7 @@ func TestControlMessages(t *testing.T) {
 			require.True(t, b.WithControl().PollControl())
 			require.ElementsMatch(t, []string{"later", "now"}, *got)
 		}
-	}
+	})
 }
 
 func TestBadControlMessagesAreCounted(t *testing.T) {

@@ -20,13 +20,22 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const peerA, peerB = dpr.PeerID(1), dpr.PeerID(1<<16 + 2)
 
+// eachLoopback runs a subtest on the loopback address of each family.
+func eachLoopback(t *testing.T, test func(t *testing.T, addr string)) {
+	t.Run("IPv4", func(t *testing.T) { test(t, "127.0.0.1") })
+	t.Run("IPv6", func(t *testing.T) {
+		skip.WithoutIPv6(t)
+		test(t, "::1")
+	})
+}
+
 // pair returns two uplinks on an address of this host that are each other's peers. They have keyOne.
 func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 	t.Helper()
 	open := func() (*Uplink, netip.AddrPort) {
 		at := netip.AddrPortFrom(netip.MustParseAddr(addr), 0)
 		conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
-		skip.Missing(t, err)
+		require.NoError(t, err)
 		cfg.Addr, cfg.Conn, cfg.Keys = at, conn, []string{keyOne}
 		u, err := Open(cfg)
 		require.NoError(t, err)
@@ -59,20 +68,18 @@ func read(t *testing.T, u *Uplink) []byte {
 }
 
 func TestUplink(t *testing.T) {
-	for _, addr := range []string{"127.0.0.1", "::1"} {
-		t.Run(addr, func(t *testing.T) {
-			a, b := pair(t, addr, Config{})
-			n, err := a.Write([]dpr.Packet{packet(inner4, peerB), packet(inner6, peerB)})
-			require.NoError(t, err)
-			require.Equal(t, 2, n)
-			require.Equal(t, inner4, read(t, b))
-			require.Equal(t, inner6, read(t, b))
-			require.Equal(t, Stats{Sent: 2}, passed(a))
-			require.Zero(t, drops(a))
-			require.Equal(t, Stats{Received: 2}, passed(b))
-			require.Zero(t, drops(b))
-		})
-	}
+	eachLoopback(t, func(t *testing.T, addr string) {
+		a, b := pair(t, addr, Config{})
+		n, err := a.Write([]dpr.Packet{packet(inner4, peerB), packet(inner6, peerB)})
+		require.NoError(t, err)
+		require.Equal(t, 2, n)
+		require.Equal(t, inner4, read(t, b))
+		require.Equal(t, inner6, read(t, b))
+		require.Equal(t, Stats{Sent: 2}, passed(a))
+		require.Zero(t, drops(a))
+		require.Equal(t, Stats{Received: 2}, passed(b))
+		require.Zero(t, drops(b))
+	})
 }
 
 // A GSO packet is sent as its segments, each with its own checksum.

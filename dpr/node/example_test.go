@@ -33,8 +33,9 @@ func ExampleStart() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer ln.Close()
-	go http.Serve(ln, http.NotFoundHandler())
+	server := &http.Server{Handler: http.NotFoundHandler()}
+	defer server.Close()
+	go server.Serve(ln)
 
 	response, err := http.Get("http://" + ln.Addr().String())
 	if err != nil {

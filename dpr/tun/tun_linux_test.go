@@ -54,7 +54,7 @@ func inNamespace(t *testing.T, f func()) {
 	<-done
 }
 
-// open returns an interface that is up and has an address in each family.
+// open returns an interface that is up and has an IPv4 address.
 func open(t *testing.T, name string) *Interface {
 	t.Helper()
 	i, err := Open(name)
@@ -69,13 +69,24 @@ func setUp(t *testing.T, name string) {
 	link, err := netlink.LinkByName(name)
 	require.NoError(t, err)
 	require.NoError(t, netlink.LinkSetUp(link))
-	for _, a := range []string{"10.9.0.1/24", "fd00::1/64"} {
-		addr, err := netlink.ParseAddr(a)
-		require.NoError(t, err)
-		addr.Flags = unix.IFA_F_NODAD
-		require.NoError(t, netlink.AddrAdd(link, addr))
-	}
+	addAddr(t, link, "10.9.0.1/24")
+}
+
+// addIPv6 gives an interface that is up an IPv6 address, too.
+func addIPv6(t *testing.T, name string) {
+	t.Helper()
+	link, err := netlink.LinkByName(name)
+	require.NoError(t, err)
+	addAddr(t, link, "fd00::1/64")
 	awaitLocal(t, link.Attrs().Index)
+}
+
+func addAddr(t *testing.T, link netlink.Link, prefix string) {
+	t.Helper()
+	addr, err := netlink.ParseAddr(prefix)
+	require.NoError(t, err)
+	addr.Flags = unix.IFA_F_NODAD
+	require.NoError(t, netlink.AddrAdd(link, addr))
 }
 
 // awaitLocal waits until the kernel accepts packets for the interface's IPv6 address: it
@@ -119,6 +130,9 @@ func TestEcho(t *testing.T) {
 	for _, name := range []string{"echo0", "echo%d"} {
 		for _, far := range []string{"10.9.0.2", "fd00::2"} {
 			t.Run(name+" "+far, func(t *testing.T) {
+				if netip.MustParseAddr(far).Is6() {
+					skip.WithoutIPv6(t)
+				}
 				inNamespace(t, func() { echo(t, name, far) })
 			})
 		}
@@ -130,6 +144,9 @@ func echo(t *testing.T, name, far string) {
 	require.Equal(t, "echo0", i.Name)
 
 	addr := netip.AddrPortFrom(netip.MustParseAddr(far), 99)
+	if addr.Addr().Is6() {
+		addIPv6(t, i.Name)
+	}
 	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(addr))
 	require.NoError(t, err)
 	defer conn.Close()

@@ -4,7 +4,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"runtime"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,8 +12,7 @@ import (
 
 // Whatever the umask is, the router's user and group can open its socket, and others cannot at any moment.
 func TestSocketMode(t *testing.T) {
-	runtime.LockOSThread() // the thread gets a umask of its own, and ends with the test
-	require.NoError(t, unix.Unshare(unix.CLONE_FS))
+	defer unix.Umask(unix.Umask(0)) // The umask is the whole process's, so this test is not parallel.
 	modeAfter := func(listen func(string) (net.Listener, error)) os.FileMode {
 		path := filepath.Join(t.TempDir(), "s")
 		ln, err := listen(path)

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // listen returns a socket on all addresses, its address on loopback, and a channel that gets a value before each pause.
@@ -60,6 +62,7 @@ func TestCloseEndsAWaitOrAPause(t *testing.T) {
 }
 
 func TestWriteToAnAddressWithAZone(t *testing.T) {
+	skip.WithoutIPv6(t)
 	c, self, _ := listen(t, "udp", 0)
 	_, err := c.WriteToUDPAddrPort([]byte("zone"), netip.AddrPortFrom(netip.MustParseAddr("::1%lo"), self.Port()))
 	require.NoError(t, err)
