@@ -16,6 +16,7 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
+	"golang.org/x/sys/unix"
 )
 
 // LAN is the name of the segment that [Lab.AddHost] attaches hosts to.
@@ -156,7 +157,7 @@ func (l *Lab) addNamespace(name string) (*Host, error) {
 		}
 		return nil, err
 	}
-	if h.nl, err = netlink.NewHandleAt(h.ns); err != nil {
+	if h.nl, err = netlink.NewHandleAt(h.ns, unix.NETLINK_ROUTE); err != nil {
 		return nil, errors.Join(fmt.Errorf("lab: namespace %s: netlink: %w", h.netns, err), h.remove())
 	}
 	if err := h.resetSysctls(); err != nil {

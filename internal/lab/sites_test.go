@@ -14,7 +14,7 @@ import (
 
 // Only lower bounds and the order of packets decide, so the machine's speed does not.
 func TestSites(t *testing.T) {
-	l := NewForUntimedTest(t)
+	l := NewForUntimedTest(t, IPv6, NFTables)
 	router, err := l.AddRouter("router")
 	require.NoError(t, err)
 	var sites []Site

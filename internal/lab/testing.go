@@ -27,10 +27,10 @@ func NewForTest(t TB) *Lab {
 }
 
 // NewForUntimedTest is [NewForTest] for a test that also belongs to a short run. No delay may change the test's result,
-// even if the whole machine stands still for seconds.
-func NewForUntimedTest(t TB) *Lab {
+// even if the whole machine stands still for seconds. It skips the test like [RequireKernel].
+func NewForUntimedTest(t TB, needs ...Need) *Lab {
 	t.Helper()
-	RequireKernel(t)
+	RequireKernel(t, needs...)
 	l, err := New()
 	failOn(t, err)
 	t.Cleanup(func() { failOn(t, l.Close()) })

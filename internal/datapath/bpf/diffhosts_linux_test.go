@@ -75,6 +75,7 @@ type diffHost struct {
 
 func newDiffHost(t testing.TB, outer int, changes ...func(*Config)) *diffHost {
 	t.Helper()
+	requireFamily(t, 1) // The scripts mix both families.
 	k := newRunner(t, outer, changes...)
 	require.NoError(t, k.host.AddLocalRoute(netip.PrefixFrom(ownNetwork, 64)))
 	s, own := &diffHost{runner: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)

@@ -153,6 +153,7 @@ func (s testAddrs) serviceOf(proto uint8) netip.AddrPort {
 // the same one. If it finds none, they must leave the packet alone. If it refuses the packet, the programs may be more
 // lenient, but must not pass it on unparsed unless it is visibly for no service.
 func FuzzParsers(f *testing.F) {
+	requireFamily(f, 1)
 	k := newRunner(f, 0)
 	k.setAge(time.Hour) // without an engine, the programs forward first fragments, too
 	for family := range 2 {
@@ -331,6 +332,7 @@ func TestUnparsedPacketsReachNoService(t *testing.T) {
 			require.Positive(t, averted, "the control: the kernel accepts packets of protocol %d to %v that the programs drop", proto, to)
 		}
 	}
+	requireFamily(t, 1) // Otherwise only half of the test has run.
 }
 
 // A plainHost has a runner's addresses and real servers on the ports of its services, but no carom.
@@ -345,10 +347,10 @@ type plainHost struct {
 func newPlainHost(t *testing.T) *plainHost {
 	t.Helper()
 	l := lab.NewForUntimedTest(t)
-	server, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
+	server, err := l.AddHost("a", runnerAddrs(2)...)
 	require.NoError(t, err)
 	p := &plainHost{lastPort: 20000}
-	p.client, err = l.AddHost("client", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
+	p.client, err = l.AddHost("client", runnerAddrs(1)...)
 	require.NoError(t, err)
 	p.link = openLink(t, p.client, unix.ETH_P_ALL)
 	for _, h := range []*lab.Host{server, p.client} {

@@ -114,7 +114,7 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 			r.start()
 			r.connect(peer.Next())
 			_, err := r.Abort([]netip.Addr{peer.Next()})
-			skip.Missing(t, wrap(err, "needs CONFIG_INET_DIAG_DESTROY"))
+			skip.Missing(t, err)
 			translated, direct := r.connect(peer), r.connect(r.host.Addr4())
 			require.NoError(t, end(r))
 			_, err = translated.Read(make([]byte, 1))

@@ -58,11 +58,29 @@ var (
 	testKey  = clusterkey.Signers([][]byte{make([]byte, 16)})[0]
 )
 
+// runnerAddrs returns the addresses with this last byte on a runner's network, one of each family that the kernel has.
+func runnerAddrs(last byte) []netip.Prefix {
+	all := []netip.Prefix{netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 1, 0, last}), 24)}
+	if lab.IPv6() == nil {
+		all = append(all, netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 1: 1, 15: last}), 64))
+	}
+	return all
+}
+
+// requireFamily skips a test if family is 1, which means IPv6, and the kernel lacks that.
+func requireFamily(t testing.TB, family int) {
+	t.Helper()
+	if family == 1 {
+		lab.RequireKernel(t, lab.IPv6)
+	}
+}
+
 // newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
 func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	t.Helper()
-	l := lab.NewForUntimedTest(t)
-	host, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
+	requireFamily(t, family)
+	own := runnerAddrs(2)
+	host, err := lab.NewForUntimedTest(t).AddHost("a", own...)
 	require.NoError(t, err)
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{
@@ -79,7 +97,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	k.Heartbeat()
 	var peers []dpr.Peer
 	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer, tunnelAndBackPeer} {
-		p := peerAddrs(id)
+		p := peerAddrs(id)[:len(own)]
 		peers = append(peers, dpr.Peer{
 			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,
 		})

@@ -77,7 +77,12 @@ func newSerialTopology(t *testing.T) *topology {
 	return w
 }
 
-func addrs(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
+func addrs(h *lab.Host) []netip.Addr {
+	if !h.Addr6().IsValid() {
+		return []netip.Addr{h.Addr4()}
+	}
+	return []netip.Addr{h.Addr4(), h.Addr6()}
+}
 
 // services returns TCP on port 80 and a range of UDP ports, on the host's addresses.
 func services(h *lab.Host) []dpr.Service {

@@ -18,11 +18,18 @@ import (
 // Each datapath carries a redirected connection on the real kernel. This is the only cluster of kernels in a short run.
 // A starving host rightly keeps or loses connections, so the test waits for one that works. The long tests require more.
 func TestSmoke(t *testing.T) {
-	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
+	for datapath, needs := range map[node.Datapath][]lab.Need{node.BPF: nil, node.Userspace: {lab.NFTables}} {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
-			w := newWorldIn(t, lab.NewForUntimedTest(t))
-			w.addHosts(t, false, "a", "b")
+			w := newWorldIn(t, lab.NewForUntimedTest(t, needs...))
+			addIPv4Host := func(name string, last byte) *lab.Host { // The kernel may lack IPv6.
+				h, err := w.lab.AddHost(name, addrsOn(near, last)[0])
+				require.NoError(t, err)
+				return h
+			}
+			w.client = addIPv4Host("client", 101)
+			w.addHost(addIPv4Host("a", 1), false)
+			w.addHost(addIPv4Host("b", 2), false)
 			for _, h := range w.hosts {
 				h.serve(t, port)
 				cfg := h.role("b").config()
