@@ -173,13 +173,7 @@ func interceptSyscalls() (listener int, err error) {
 	}
 	filter = append(filter,
 		unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW}, unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF})
-	_ = unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) // if this matters, the next call fails
-	fd, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, unix.SECCOMP_FILTER_FLAG_NEW_LISTENER,
-		uintptr(unsafe.Pointer(&unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})))
-	if errno != 0 {
-		return 0, fmt.Errorf("lab: seccomp cannot intercept system calls: %w", errno)
-	}
-	return int(fd), nil
+	return installFilter(filter, unix.SECCOMP_FILTER_FLAG_NEW_LISTENER)
 }
 
 // superviseSyscalls gives verdicts until the thread ends, and closes the listener.
