@@ -27,14 +27,14 @@ func TestPrices(t *testing.T) {
 	}
 }
 
-// The default policy tells a storm by the usual rate. Brokers that restart one after another must each cause one.
-func TestRateOfAStormDoesNotEcho(t *testing.T) {
+// A burst of clients must not look like a queue, and a quiet half second must not make a host with bursts look unused.
+func TestRateRisesAtOnceAndFallsSlowly(t *testing.T) {
 	var m Meter
 	m.Read(0, 0)
 	rate, _ := m.Read(1000, 500*ms)
 	require.EqualValues(t, 2000, rate)
 	rate, _ = m.Read(1000, time.Second)
-	require.Less(t, rate, 20.0)
+	require.Greater(t, rate, 500.0)
 }
 
 // Ten clients a second often leave half a second empty.
