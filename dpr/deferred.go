@@ -23,7 +23,7 @@ type deferredPacket struct {
 // packets.
 const maxReady = 4096
 
-// A readyQueue has the deferred packets that can go, in order: the later fragments of packets that had to be
+// A readyQueue has the deferred packets that can go, in order: the fragments of packets that had to be
 // fragmented, and fragments that have waited for their first one.
 type readyQueue struct {
 	length atomic.Int32

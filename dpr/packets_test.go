@@ -204,17 +204,15 @@ func TestFragmentationKeepsWhatItMust(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	// A record route option (not copied) and a stream ID option (copied).
 	options := []byte{7, 7, 4, 0, 0, 0, 0, 0x88, 4, 0x12, 0x34, 0}
-	whole := datagram(client, 1440, dprtest.Options{ID: 99, IPOptions: options, TOS: 0x2e << 2})
-	p := b.fromNetwork(whole)
-	b.requireForward(p, "h2")
-	pieces := append([]dpr.Packet{p}, b.takeDeferred()...)
+	whole := datagram(client, 1440, dprtest.Options{IPOptions: options, TOS: 0x2e << 2})
+	pieces := b.fragmentsOf(whole)
 	require.Equal(t, 2, len(pieces))
 	require.Equal(t, whole[32:], reassemble(t, pieces))
 	later := pieces[1].Bytes()
 	require.Equal(t, byte(0x46), later[0], "only the copied option")
 	require.Equal(t, []byte{0x88, 4, 0x12, 0x34}, later[20:24])
 	require.Equal(t, byte(0x2e<<2), later[1])
-	require.Equal(t, []byte{0, 99}, later[4:6])
+	require.Equal(t, pieces[0].Bytes()[4:6], later[4:6], "the identification")
 	// A fragment that is itself too long is fragmented again.
 	b = newFixture(t, dpr.Config{})
 	whole = datagram(client, 2800, dprtest.Options{ID: 100})

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -29,27 +30,28 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	// Every link must carry 1280 bytes of IPv6. On a narrower path only the uplink can do that, in fragments.
 	isTooLong := p.maxSegmentLen(j.hdr.PayloadLen) > mtu
 	needsUplink := j.hdr.Version == 6 && isTooLong
+	mustGetThrough := isTooLong && takesTunnel && cannotAdapt(j.hdr, j.service)
+	if mustGetThrough && j.hdr.Version == 4 {
+		j.hdr.DF = false // Fragments inside the tunnel also pass a network that drops those of the tunnel itself.
+	}
 	switch {
-	case isTooLong && takesTunnel && staysWhole(p, j.hdr, j.service):
+	case mustGetThrough && !canFragment(p, j.hdr):
 		s.forwardToPeer(p, j, to, MaxPacket)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
 	case s.enforceMTU(p, j.hdr, mtu):
 		p.Verdict = ToStack
 		p.Peer = to.id // for later fragments
-		s.fragmentToFit(p, mtu)
+		s.fragmentRequest(p, j.hdr, mtu)
 	}
 }
 
-// staysWhole reports whether a packet that is too long for the tunnel is sent through it anyway. The uplink then
-// fragments the outer packet, and the peer reassembles it (RFC 4459, section 3.1). This is for UDP other than QUIC,
-// which would otherwise lose the datagram, and may never recover. TCP and QUIC adapt to a narrow path, and get an ICMP
-// error instead. A packet that the engine can fragment itself does not stay whole either. of is the packet's service,
-// or nil.
-func staysWhole(p *Packet, h *header.Packet, of *service) bool {
-	canBeFragmentedHere := !h.DF && p.GSO.Size == 0 // That is better, since some networks drop fragments of the tunnel.
+// cannotAdapt reports whether a packet's sender is taken not to adapt to a narrow path, so that the packet must pass the
+// tunnel however long it is. This is for UDP other than QUIC, which would otherwise lose the datagram, and may never
+// recover. TCP and QUIC get an ICMP error instead. of is the packet's service, or nil.
+func cannotAdapt(h *header.Packet, of *service) bool {
 	switch {
-	case canBeFragmentedHere || h.Proto == header.ProtoTCP:
+	case h.Proto == header.ProtoTCP:
 		return false
 	case h.Fragment: // A later fragment has no ports, but QUIC sends no fragments.
 		return true
@@ -57,12 +59,16 @@ func staysWhole(p *Packet, h *header.Packet, of *service) bool {
 	return h.Proto == header.ProtoUDP && of != nil && !of.isQUIC()
 }
 
+// canFragment reports whether the engine can fragment a packet itself. Any other packet that must pass the tunnel stays
+// whole. The uplink then fragments the outer packet, and the peer reassembles it (RFC 4459, section 3.1).
+func canFragment(p *Packet, h *header.Packet) bool { return !h.DF && p.GSO.Size == 0 }
+
 // replyMTU returns how long a server's packet may be on its way back through the tunnel.
 func (s sender) replyMTU(p *Packet, h *header.Packet, entryHost *peer) int {
 	if p.maxSegmentLen(h.PayloadLen) <= entryHost.tunnelMTU {
 		return entryHost.tunnelMTU
 	}
-	if from, _ := s.view.lookup(Proto(h.Proto), &h.Src, h.SrcPort); staysWhole(p, h, from) {
+	if from, _ := s.view.lookup(Proto(h.Proto), &h.Src, h.SrcPort); cannotAdapt(h, from) && !canFragment(p, h) {
 		return MaxPacket
 	}
 	return entryHost.tunnelMTU
@@ -88,7 +94,7 @@ func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 		if j.route.relayed {
 			p.Mode = Relayed
 		}
-		s.fragmentToFit(p, mtu)
+		s.fragmentRequest(p, j.hdr, mtu)
 		s.trackOffloadedRequest(j)
 	}
 }
@@ -171,32 +177,68 @@ func (s sender) enforceMTU(p *Packet, h *header.Packet, mtu int) bool {
 	return true
 }
 
+// needsFragments reports whether a packet is a single one of IPv4, and too long for the path.
+func needsFragments(p *Packet, mtu int) bool {
+	return p.Len > mtu && p.GSO.Size == 0 && header.Version(p.Bytes()) == 4
+}
+
+// fragmentRequest is fragmentToFit for a client's packet. It treats a whole UDP datagram differently in two ways:
+//
+//   - The datagram gets a new identification. A client that forbids fragments may give all datagrams the same one, often
+//     0 (RFC 6864, section 4.1), and in user space the engine cannot see whether it has forbidden them.
+//   - The first fragment is deferred, too, so that each datagram's fragments leave in a row. Linux gives up on a datagram
+//     if 64 other fragments from its source come between two of its own (ipfrag_max_dist), as those of a batch could.
+func (s sender) fragmentRequest(p *Packet, h *header.Packet, mtu int) {
+	if !needsFragments(p, mtu) || h.Proto != header.ProtoUDP || h.Fragment {
+		s.fragmentToFit(p, mtu)
+		return
+	}
+	header.IPv4(p.Bytes()).SetID(s.newFragmentID(h))
+	s.deferFragments(p, 0, mtu)
+	p.Verdict = ToEngine
+}
+
+// newFragmentID returns an identification for a client's datagram: a counter, plus a secret hash of the client's address
+// (as in RFC 7739, section 5.3). With the counter alone, an attacker could guess it, and two entry hosts that send one
+// client's datagrams to the same peer could count in step.
+func (s sender) newFragmentID(h *header.Packet) uint16 {
+	offset := s.engine.table.Hash(&flowtable.Key{Client: header.AddrWords(&h.Src)})
+	return uint16(offset) + uint16(s.engine.fragmentedDatagrams.Add(1))
+}
+
 // fragmentToFit fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The first
 // fragment stays in p; the others are deferred.
 func (s sender) fragmentToFit(p *Packet, mtu int) {
-	ip := header.IPv4(p.Bytes())
-	if p.Len <= mtu || p.GSO.Size != 0 || header.Version(ip) != 4 {
+	if !needsFragments(p, mtu) {
 		return
 	}
+	ip := header.IPv4(p.Bytes())
+	room := header.FragmentRoom(ip, mtu)
+	s.deferFragments(p, room, mtu)
+	p.Len = ip.HeaderLen() + room
+	ip.SetTotalLen(p.Len)
+	ip.SetFragment(false, true, ip.FragOffset())
+	ip.ComputeChecksum()
+}
+
+// deferFragments queues the fragments of a finished IPv4 packet, with the packet's verdict. It begins at the offset from
+// in the payload. It first completes a partial checksum in p, since no device can do that for fragments.
+func (s sender) deferFragments(p *Packet, from, mtu int) {
+	ip := header.IPv4(p.Bytes())
 	if p.GSO.NeedsCsum {
 		var h header.Packet
 		h.Parse(ip) // it was valid before it was rewritten
 		header.PutChecksum(ip[h.L4:], h.Proto, &h.Src, &h.Dst)
 		p.GSO = GSO{}
 	}
-	length := len(ip.Payload())
 	room := header.FragmentRoom(ip, mtu)
-	for at := room; at < length; at += room {
-		later := deferredPacket{verdict: p.Verdict, peer: p.Peer, mode: p.Mode}
-		if !s.ready.push(later, func(b []byte) []byte { return header.AppendFragment(b, ip, at, room) }) {
+	fragment := deferredPacket{verdict: p.Verdict, peer: p.Peer, mode: p.Mode}
+	for at := from; at < len(ip.Payload()); at += room {
+		if !s.ready.push(fragment, func(b []byte) []byte { return header.AppendFragment(b, ip, at, room) }) {
 			s.count[firstReason+int(dropFragmentLost)]++
-			break
+			return
 		}
 	}
-	p.Len = ip.HeaderLen() + room
-	ip.SetTotalLen(p.Len)
-	ip.SetFragment(false, true, ip.FragOffset())
-	ip.ComputeChecksum()
 }
 
 // replyTooBig tells the sender how long the packet may be.

@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -19,16 +20,24 @@ func newNarrow(t *testing.T) *fixture {
 	return b
 }
 
+// fragmentsOf passes a client's long datagram to the engine, and returns the fragments that go to h2.
+func (b *fixture) fragmentsOf(data []byte) []dpr.Packet {
+	b.t.Helper()
+	require.Equal(b.t, dpr.ToEngine, b.fromNetwork(data).Verdict)
+	pieces := b.takeDeferred()
+	for _, p := range pieces {
+		b.requireForward(p, "h2")
+	}
+	return pieces
+}
+
 func TestNumberOfFragments(t *testing.T) {
-	for _, tt := range []struct{ pieces, extra, lost int }{{2, 4, 0}, {1025, 4096, 0}, {1026, 4096, 1}} {
+	for _, tt := range []struct{ pieces, queued, lost int }{{2, 8, 0}, {1024, 4096, 0}, {1025, 4096, 1}} {
 		b := newNarrow(t)
 		for range 4 {
-			first := b.fromNetwork(datagram(client, tt.pieces*48-8, dprtest.Options{}))
-			var parsed header.Packet
-			require.Zero(t, parsed.Parse(first.Bytes()))
-			require.False(t, parsed.DF)
+			b.send(datagram(client, tt.pieces*48-8, dprtest.Options{}))
 		}
-		require.Len(t, b.takeDeferred(), tt.extra)
+		require.Equal(t, tt.queued, len(b.takeDeferred()))
 		require.Zero(t, b.DeferredCounts())
 		require.EqualValues(t, tt.lost, b.Stats().Drops["fragment-lost"])
 	}
@@ -37,7 +46,7 @@ func TestNumberOfFragments(t *testing.T) {
 func TestRubbishAfterIPOptionsIsNotCopiedToFragments(t *testing.T) {
 	b := newNarrow(t)
 	b.send(datagram(client, 48, dprtest.Options{IPOptions: []byte{0, 0x82, 255, 0}}))
-	require.EqualValues(t, 0x45, b.takeDeferred()[0].Bytes()[0])
+	require.EqualValues(t, 0x45, b.takeDeferred()[1].Bytes()[0])
 }
 
 func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
@@ -49,8 +58,8 @@ func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
 	b.requireForward(b.fromNetwork(data), "h2")
 }
 
-// Only QUIC adapts to an ICMP error, so other datagrams take the tunnel whole, in both directions.
-func TestLongDatagramsStayWholeUnlessTheyAreQUIC(t *testing.T) {
+// Only QUIC adapts to an ICMP error, so other datagrams pass the tunnel in both directions.
+func TestLongDatagramsPassUnlessTheyAreQUIC(t *testing.T) {
 	long := dprtest.Options{Payload: make([]byte, 1450), DF: true}
 	for name, tt := range map[string]struct {
 		isQUIC         bool
@@ -73,7 +82,12 @@ func TestLongDatagramsStayWholeUnlessTheyAreQUIC(t *testing.T) {
 				own := netip.AddrPortFrom(ownAddrs[i], 53)
 				entry := newFixture(t, small)
 				require.NoError(t, entry.SetConstraints("dns", choice.Constraints{QUIC: tt.isQUIC}))
-				check(entry, tt.request, dprtest.UDP(from, own, long))
+				if request := dprtest.UDP(from, own, long); from.Addr().Is4() && !tt.isQUIC {
+					require.Equal(t, request[header.IPv4Len:], reassemble(t, entry.fragmentsOf(request)))
+					require.Zero(t, entry.Stats().Errors)
+				} else {
+					check(entry, tt.request, request)
+				}
 
 				serving := newNATFixture(t, dpr.Config{}, false)
 				require.NoError(t, serving.SetConstraints("dns", choice.Constraints{QUIC: tt.isQUIC}))
@@ -83,6 +97,60 @@ func TestLongDatagramsStayWholeUnlessTheyAreQUIC(t *testing.T) {
 			})
 		}
 	}
+}
+
+// The datagrams of a batch all have the identification 0. User space hides their flag "don't fragment" from the engine.
+func TestFragmentsOfEachDatagramLeaveInARowWithTheirOwnID(t *testing.T) {
+	const datagrams, piecesEach = 64, 3
+	for name, df := range map[string]bool{"with DF": true, "without": false} {
+		t.Run(name, func(t *testing.T) {
+			b := newFixture(t, small)
+			whole := datagram(client, 3000, dprtest.Options{DF: df})
+			header.IPv4(whole).SetID(0)
+			header.IPv4(whole).ComputeChecksum()
+			var batch []dpr.Packet
+			for range datagrams {
+				batch = append(batch, packet(whole))
+			}
+
+			b.Process(batch, b.now)
+
+			sent := slices.DeleteFunc(append(batch, b.takeDeferred()...), func(p dpr.Packet) bool { return p.Verdict == dpr.ToEngine })
+			require.Equal(t, datagrams*piecesEach, len(sent))
+			ids := make(map[uint16]bool)
+			for pieces := range slices.Chunk(sent, piecesEach) {
+				first := header.IPv4(pieces[0].Bytes())
+				require.Zero(t, first.FragOffset())
+				for _, p := range pieces {
+					b.requireForward(p, "h2")
+					require.Equal(t, first.ID(), header.IPv4(p.Bytes()).ID())
+				}
+				require.Equal(t, whole[header.IPv4Len:], reassemble(t, pieces))
+				ids[first.ID()] = true
+			}
+			require.Len(t, ids, datagrams)
+		})
+	}
+}
+
+// A gateway that has reassembled a datagram may set "don't fragment" on the fragments that it makes.
+func TestFragmentsWithDFAreCutAndKeepTheirID(t *testing.T) {
+	b := newFixture(t, small)
+	whole := datagram(client, 3000, dprtest.Options{ID: 7})
+	var pieces []dpr.Packet
+	for _, data := range dprtest.Fragment(whole, 1500) {
+		ip := header.IPv4(data)
+		ip.SetFragment(true, ip.More(), ip.FragOffset())
+		ip.ComputeChecksum()
+		pieces = append(pieces, b.fromNetwork(data))
+		pieces = append(pieces, b.takeDeferred()...)
+	}
+	for _, p := range pieces {
+		b.requireForward(p, "h2")
+		require.LessOrEqual(t, p.Len, 1452)
+		require.EqualValues(t, 7, header.IPv4(p.Bytes()).ID())
+	}
+	require.Equal(t, whole[header.IPv4Len:], reassemble(t, pieces))
 }
 
 func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {

@@ -143,10 +143,12 @@ func TestPolicies(t *testing.T) {
 	}
 }
 
-func TestADatagramThatIsTooLongStaysWhole(t *testing.T) {
+func TestADatagramThatIsTooLongIsFragmented(t *testing.T) {
 	datagram := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: make([]byte, 1460), DF: true})
 	lines := runReplay(t, "-policy", "send-to h2", pcap(t, layers.LinkTypeRaw, frame{0, datagram}))
-	requireWords(t, lines[0], "peer h2", "1488 bytes")
+	requireWords(t, lines[0], "1 ", "engine")
+	requireWords(t, lines[1], "+", "peer h2")
+	requireWords(t, lines[2], "+", "peer h2", "fragment at 1432")
 }
 
 func TestWrongArguments(t *testing.T) {

@@ -27,6 +27,20 @@ func isSpoiltSYN(b []byte) bool {
 	return h.Version == 4 && checksum.Fold(checksum.Sum(b[:h.L4], 0)) != 0xffff || !h.Fragment && !header.ChecksumOK(b[h.L4:h.Len], h.Proto, &h.Src, &h.Dst)
 }
 
+// differOnlyInID reports whether two outputs with IPv4 packets are equal, apart from those packets' identifications.
+func differOnlyInID(a, b output) bool {
+	withoutID := func(o output) []byte {
+		o.b = slices.Clone(o.b)
+		ip := header.IPv4(o.packet())
+		if ip.ChecksumOK() {
+			ip.SetID(0)
+			ip.ComputeChecksum()
+		}
+		return o.b
+	}
+	return a.to == b.to && bytes.Equal(withoutID(a), withoutID(b))
+}
+
 var differences = []difference{
 	{
 		"malformed packets",
@@ -48,6 +62,14 @@ var differences = []difference{
 		"They are malformed, too (RFC 8200, section 8.1).",
 		func(x *trial) bool {
 			return x.hdr.Version == 6 && x.hdr.Proto == header.ProtoUDP && x.hdr.FragOffset == 0 && header.UDP(x.packet[x.hdr.L4:]).Checksum() == 0 && len(x.engine) == 0
+		},
+	},
+	{
+		"identifications of long datagrams",
+		"The engine fragments these on both datapaths, and each engine draws its own identifications.",
+		func(x *trial) bool {
+			isWholeDatagram := x.hdr.Version == 4 && x.hdr.Proto == header.ProtoUDP && !x.hdr.Fragment
+			return isWholeDatagram && len(x.engine) > 1 && slices.EqualFunc(x.engine, x.bpf, differOnlyInID)
 		},
 	},
 	{

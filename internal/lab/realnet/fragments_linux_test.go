@@ -187,6 +187,50 @@ func TestLongDatagrams(t *testing.T) {
 	}
 }
 
+// A provider's stateless filter drops the later fragments of the tunnel's packets. A client's long IPv4 datagrams get
+// through all the same, also a burst from an unconnected socket, for which Linux uses the identification 0.
+func TestLongRequestsNeedNoFragmentsOfTheTunnel(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"BPF", inUserspace + "ab"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			const burst, replyLen = 40, 2
+			w := newUDPWorld(t, false, true, func(b *host) {
+				b.replyFromDestination(t, echoPort, func(request []byte) []byte { return reversed(request[:replyLen]) })
+			})
+			a := w.hosts["a"]
+			frontend := a.at(echoPort)
+			_, err := w.hosts["b"].Run(exec.Command(skip.Without(t, "nft"), `table ip provider { chain filter {
+				type filter hook prerouting priority -500
+				ip saddr `+frontend.Addr().String()+` ip frag-off & 0x1fff != 0 drop
+			}; }`))
+			require.NoError(t, err)
+			errorsBefore := countTooBig(t, w.client, false)
+			c, err := w.client.ListenPacket("udp4", ":0")
+			require.NoError(t, err)
+			defer c.Close()
+
+			var want, got []byte
+			for i := range byte(burst) {
+				_, err = c.WriteTo(bytes.Repeat([]byte{i}, longestDatagram(false)), net.UDPAddrFromAddrPort(frontend))
+				require.NoError(t, err)
+				want = append(want, i)
+			}
+			require.NoError(t, c.SetReadDeadline(time.Now().Add(limit/6)))
+			for range burst {
+				reply := make([]byte, replyLen)
+				_, _, err = c.ReadFrom(reply)
+				require.NoError(t, err, "after the replies %v", got)
+				got = append(got, reply[0])
+			}
+
+			require.ElementsMatch(t, want, got, "only b has a server")
+			require.Equal(t, errorsBefore, countTooBig(t, w.client, false))
+			require.Zero(t, a.node.Control().Status().Engine.Errors)
+		})
+	}
+}
+
 // The serving host learns from a long datagram, too, that replies must return through the tunnel.
 func TestTheFirstDatagramIsLong(t *testing.T) {
 	t.Parallel()
