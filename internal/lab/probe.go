@@ -6,11 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/features"
-	"github.com/cilium/ebpf/rlimit"
 	"github.com/google/nftables"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
@@ -54,15 +54,15 @@ var available = sync.OnceValue(func() error {
 })
 
 // Require makes a test a long one, since hosts in a lab run by the real clock. It also skips the test like
-// [RequireKernel], with every [Need].
+// [RequireKernel], with [IPv6] and [NFTables].
 func Require(t skip.TB) {
 	t.Helper()
 	skip.RealClock(t)
 	RequireKernel(t, IPv6, NFTables)
 }
 
-// RequireKernel skips a test if the kernel, or this process's privileges, do not suffice for a lab whose routers
-// use BPF over IPv4, or for one of the further needs. Unlike [Require], it does not make the test a long one.
+// RequireKernel skips a test if the kernel, or this process's privileges, do not suffice for a lab with routers
+// and IPv4, or for one of the further needs. Unlike [Require], it does not make the test a long one.
 func RequireKernel(t skip.TB, needs ...Need) {
 	t.Helper()
 	skip.Missing(t, Available())
@@ -79,6 +79,18 @@ type Need func() error
 var IPv6 Need = sync.OnceValue(func() error {
 	if err := probeSocket(unix.AF_INET6, unix.SOCK_DGRAM); err != nil {
 		return fmt.Errorf("lab: IPv6: %w", err)
+	}
+	return nil
+})
+
+// BPF is needed for the programs of the BPF datapath. The probe does not load those, since a refusal must fail a test.
+var BPF Need = sync.OnceValue(func() error {
+	if !skip.HasLinux(6, 1) {
+		return errors.New("lab: the BPF datapath needs Linux 6.1")
+	}
+	jit, _ := os.ReadFile("/proc/sys/net/core/bpf_jit_enable") // only the first network namespace has this file
+	if strings.TrimSpace(string(jit)) == "0" {
+		return errors.New("lab: the BPF datapath needs net.core.bpf_jit_enable=1")
 	}
 	return nil
 })
@@ -103,7 +115,6 @@ var probeRouters = sync.OnceValue(func() error {
 	if _, err := netlink.SocketDiagTCP(unix.AF_INET); err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) {
 		return fmt.Errorf("lab: listing sockets (needs the tcp_diag module): %w", err)
 	}
-	_ = rlimit.RemoveMemlock() // before Linux 5.11 programs count as locked memory
 	if err := features.HaveProgramType(ebpf.SchedCLS); err != nil {
 		return fmt.Errorf("lab: BPF programs for tc (need CAP_BPF outside of user namespaces): %w", err)
 	}

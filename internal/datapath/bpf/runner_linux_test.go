@@ -80,7 +80,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	t.Helper()
 	requireFamily(t, family)
 	own := runnerAddrs(2)
-	host, err := lab.NewForUntimedTest(t).AddHost("a", own...)
+	host, err := lab.NewForUntimedTest(t, lab.BPF).AddHost("a", own...)
 	require.NoError(t, err)
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{

@@ -18,7 +18,7 @@ import (
 // Each datapath carries a redirected connection on the real kernel. This is the only cluster of kernels in a short run.
 // A starving host rightly keeps or loses connections, so the test waits for one that works. The long tests require more.
 func TestSmoke(t *testing.T) {
-	for datapath, needs := range map[node.Datapath][]lab.Need{node.BPF: nil, node.Userspace: {lab.NFTables}} {
+	for datapath, needs := range map[node.Datapath][]lab.Need{node.BPF: {lab.BPF}, node.Userspace: {lab.NFTables}} {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
 			w := newWorldIn(t, lab.NewForUntimedTest(t, needs...))
