@@ -101,6 +101,9 @@ const portCheckDelay = cluster.SyncPatience / 4
 // long if the peer has many flows, but a firewall or a broken network must not hold it for all that time. So if the
 // call still runs after portCheckDelay, the port is pinged once. The call is cancelled if that ping is refused, or has
 // no response by cluster.SyncPatience plus the travel time.
+//
+// A takeover stops waiting for a stalled sync by itself. But no other sync with that peer begins until this call ends,
+// and only failed syncs end the hold on the packets of unknown flows.
 func (r *router) whilePortIsOpen(ctx context.Context, host *reports.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var checking panics.Group

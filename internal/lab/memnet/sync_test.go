@@ -131,6 +131,21 @@ func TestBlockedChannelIsReported(t *testing.T) {
 	require.Contains(t, log, `open its TCP port" on=a peer=b`)
 }
 
+// A sync to a closed port must end early. If it waited for the call's timeout, two attempts would take 20 s.
+func TestBlockedChannelEndsASyncEarly(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
+	var failed []string
+	log := runTestbed(t, nil, func(c *testbed) {
+		a, standby := c.machines[0], c.machines[1]
+		c.servedBy(a, c.machines[1:]...)
+		c.begin(&event{Kind: channelClosed, Host: 2}, nil)
+		a.powerOff()
+		time.Sleep(18 * time.Second)
+		failed = standby.node.Control().Status().SyncFailed
+	})
+	require.Equal(t, []string{"c"}, failed, log)
+}
+
 // A new router cannot translate a flow until it has heard from the entry host. If the server's packets left
 // meanwhile as they are, the client would reset the server's socket.
 func TestRepliesWaitForTheEntryHost(t *testing.T) {
