@@ -88,6 +88,9 @@ var BPF Need = sync.OnceValue(func() error {
 	if !skip.HasLinux(6, 1) {
 		return errors.New("lab: the BPF datapath needs Linux 6.1")
 	}
+	if _, err := os.Stat("/sys/kernel/btf/vmlinux"); err != nil {
+		return fmt.Errorf("lab: the BPF datapath needs CONFIG_DEBUG_INFO_BTF: %w", err)
+	}
 	jit, _ := os.ReadFile("/proc/sys/net/core/bpf_jit_enable") // only the first network namespace has this file
 	if strings.TrimSpace(string(jit)) == "0" {
 		return errors.New("lab: the BPF datapath needs net.core.bpf_jit_enable=1")
