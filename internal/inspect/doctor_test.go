@@ -3,6 +3,7 @@ package inspect
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"log/slog"
 	"net/http/httptest"
 	"net/netip"
@@ -46,9 +47,15 @@ func (w witnessRouter) Status() status.Status {
 	return s
 }
 
+// errAfterConnecting is the result of a call to a router whose kernel accepts connections, but which does not respond.
+var errAfterConnecting = errors.New("no response")
+
 func (w witnessRouter) Ping(context.Context, netip.AddrPort) doctor.Reply {
-	if w.errorFromX == syscall.ECONNREFUSED {
+	switch w.errorFromX {
+	case syscall.ECONNREFUSED:
 		return doctor.Refused
+	case errAfterConnecting:
+		return doctor.Accepted
 	}
 	return doctor.NoReply
 }
@@ -80,6 +87,7 @@ func TestUnreachableHostGetsOneFinding(t *testing.T) {
 		"it was the only peer":            {all[:1], all[:1], context.DeadlineExceeded, "x is unreachable from a: it is switched off", true},
 		"nobody knows":                    {all, nil, context.DeadlineExceeded, "in the firewalls", false},
 		"all have given up on its router": {all, all, syscall.ECONNREFUSED, "no router is running there", false},
+		"its router does not respond":     {all, []string{"b", "c"}, errAfterConnecting, "x does not respond to b", false},
 		"it is back without router":       {all, []string{"b", "c"}, syscall.ECONNREFUSED, "no router is running there", false},
 	} {
 		t.Run(name, func(t *testing.T) {
