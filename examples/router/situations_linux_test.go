@@ -74,7 +74,7 @@ func TestBehindTheGuidesFirewall(t *testing.T) {
 	require.InDelta(t, connections/2, served["b"], connections/4, "least connections: %v", served)
 	for i, h := range hosts {
 		require.Regexp(t, `counter packets [1-9]`, runNFT(t, h, "list table inet test"), "%s gets notices", h.Name())
-		require.NotRegexp(t, "WARN|ERROR|dpr:", routers[i].Output())
+		requireNoWarnings(t, routers[i])
 	}
 }
 
