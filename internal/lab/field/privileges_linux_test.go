@@ -135,6 +135,12 @@ func TestProgramDropsPrivileges(t *testing.T) {
 			if tt.balances {
 				h1.drain()
 				s.dialUntilServedBy(h1, "h2")
+			} else {
+				h1.awaitLine("status", "h1 redirects no connections of web to h2")
+				for range 10 { // The connections stay open, so h2 looks ever more attractive.
+					require.Equal(t, "h1", s.mustDial(h1).server)
+				}
+				s.dialUntilServedBy(h2, "h2")
 			}
 			if tt.takesOver {
 				s.failHost(h1)
