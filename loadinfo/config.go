@@ -127,6 +127,6 @@ func (c *Config) logDeafness(isDeaf bool) {
 		return
 	}
 	c.Logger.Warn(fmt.Sprintf("this host hears no peer, so no engine redirects clients to it: if other hosts are running, "+
-		"let UDP port %d through this host's firewall (with gossip also TCP), and check that their Peers include %v", c.Port, c.Addr),
+		"let UDP port %d through this host's firewall (with gossip also TCP), and check that their Config.Peers include %v", c.Port, c.Addr),
 		"event", "host-deaf", "peers", c.Peers)
 }
