@@ -72,7 +72,7 @@ func (n needs) check() privilegeLoss {
 	lost, _ := listMissing(netCapabilities) // An error shows no loss.
 	lostForPins := n.listLostForPins()
 	describe := func(consequence string) string {
-		return fmt.Sprintf("the program has given up %s, as by setuid, so %s: start it as its final user, and let it keep its capabilities, "+
+		return fmt.Sprintf("the program has given up %s, as by setuid or chroot, so %s: start it as its final user, and let it keep its capabilities, "+
 			"or run it beside the command carom", strings.Join(slices.Concat(lost, lostForPins), ", "), consequence)
 	}
 	switch {
@@ -92,7 +92,8 @@ func (n needs) listLostForPins() []string {
 		return nil
 	}
 	lost, _ := listMissing([]capability{capBPF})
-	if err := unix.Faccessat(unix.AT_FDCWD, n.pin, unix.W_OK|unix.X_OK, unix.AT_EACCESS); errors.Is(err, os.ErrPermission) {
+	err := unix.Faccessat(unix.AT_FDCWD, n.pin, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
+	if errors.Is(err, os.ErrPermission) || errors.Is(err, os.ErrNotExist) { // After chroot, the folder cannot be found.
 		lost = append(lost, "its access to "+n.pin)
 	}
 	return lost

@@ -32,6 +32,7 @@ type droppingProgram struct {
 	Datapath node.Datapath
 	Pin      string // empty for none
 	Keeps    uint64 // a set of capabilities; with none, the program becomes the user nobody
+	Root     string // if not empty, the program only makes this folder its root
 }
 
 // runDroppingProgram runs until the process is killed.
@@ -63,6 +64,9 @@ func runDroppingProgram(settings string) {
 }
 
 func (p *droppingProgram) drop() error {
+	if p.Root != "" {
+		return syscall.Chroot(p.Root)
+	}
 	if p.Keeps == 0 {
 		return syscall.Setuid(nobody)
 	}
@@ -90,6 +94,7 @@ func TestProgramDropsPrivileges(t *testing.T) {
 		datapath            string
 		isUnpinned          bool
 		losesFolder         bool // the folder of pins belongs to another user
+		changesRoot         bool
 		keeps               uint64
 		lost                string
 		balances, takesOver bool
@@ -99,6 +104,7 @@ func TestProgramDropsPrivileges(t *testing.T) {
 		"setuid-unpinned":  {datapath: bpf, isUnpinned: true, lost: "CAP_NET_ADMIN, CAP_NET_RAW", balances: true, takesOver: true},
 		"only-bpf":         {datapath: bpf, keeps: netAdmin | netRaw, lost: "CAP_BPF", balances: true},
 		"only-the-folder":  {datapath: bpf, keeps: netAdmin | netRaw | 1<<unix.CAP_BPF, losesFolder: true, lost: "its access to .*", balances: true},
+		"chroot":           {datapath: bpf, changesRoot: true, lost: "its access to .*", balances: true},
 		"only-net-raw":     {datapath: userspace, keeps: netAdmin, lost: "CAP_NET_RAW", balances: true, takesOver: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -114,6 +120,9 @@ func TestProgramDropsPrivileges(t *testing.T) {
 			p := droppingProgram{Datapath: node.Datapath(tt.datapath), Pin: h2.config["pin"], Keeps: tt.keeps}
 			if tt.isUnpinned {
 				p.Pin = ""
+			}
+			if tt.changesRoot {
+				p.Root = t.TempDir()
 			}
 			h2.router = &router{h2.SpawnForTest(t, p.command(t))}
 			h1.awaitLine("status", "h1, this host, may be switched off")
