@@ -65,9 +65,13 @@ type wiring struct {
 	unsolicited []dpr.FlowKey
 	aborts      []*abort // those that are not over
 
-	applied datapath.State // the last state that the datapath has accepted
-	failed  bool           // the datapath may have parts of another state than applied
-	refused []netip.Addr   // addresses of other hosts that could not be captured
+	// applied is the last state that the datapath has accepted. Before the first one, it has only the services with which
+	// the engine was created.
+	applied datapath.State
+	// isInSync says that the datapath has exactly the state applied. It is false until the datapath has accepted a state,
+	// and after it has refused one, of which it may have kept parts.
+	isInSync bool
+	refused  []netip.Addr // addresses of other hosts that could not be captured
 }
 
 // apply makes all components match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
@@ -87,7 +91,7 @@ func (w *wiring) apply(s *setup, v *view) error {
 		return w.refuse(services, err)
 	}
 	err := w.applyState(s, v, services)
-	if w.failed {
+	if !w.isInSync {
 		// applyState has recorded that the datapath refused the new services, so the engine goes back to the old ones.
 		undoErr := w.engine.SetServices(w.applied.Services)
 		return w.refuse(services, errors.Join(err, undoErr))
@@ -106,7 +110,7 @@ func (w *wiring) refuse(services []dpr.Service, why error) error {
 }
 
 // applyState does the rest of apply, once the engine has the services. The datapath gets its state even if the peers
-// could not be wired. Either step may cause the error, so w.failed records whether the datapath has refused.
+// could not be wired. Either step may cause the error, so w.isInSync records whether the datapath has accepted.
 func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 	lost, peersErr := w.wirePeers(s, v)
 	w.unsolicited = append(w.unsolicited, lost...)
@@ -127,15 +131,15 @@ func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
 		KeepsCheckpoint: w.keepsCheckpoint(v),
 		Final:           w.isFinal,
 	}
-	isUpToDate := !w.failed && reflect.DeepEqual(next, w.applied)
+	isUpToDate := w.isInSync && reflect.DeepEqual(next, w.applied)
 	if isUpToDate {
 		return peersErr
 	}
 	if err := w.parts.Datapath.Apply(next); err != nil {
-		w.failed = true
+		w.isInSync = false
 		return errors.Join(peersErr, err)
 	}
-	w.failed = false
+	w.isInSync = true
 	w.applied = next
 	w.unsolicited = append(w.unsolicited, w.flows.EndHolds(released, v.cluster.Hold)...)
 	return peersErr
