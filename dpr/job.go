@@ -28,9 +28,9 @@ type callState struct {
 
 // A job holds what the engine has found out about one packet, while the passes of batch.run work on it.
 type job struct {
-	key     *flowtable.Key // key, hash and service are valid once the packet is parsed
-	hash    *uint64
-	service *service // nil: the packet may be related to a flow, or already has its verdict
+	key     *flowtable.Key // key and service are valid once the packet is parsed
+	hash    *uint64        // of the key; prefetch or hashKey sets it
+	service *service       // nil: the packet may be related to a flow, or already has its verdict
 	hdr     *header.Packet
 	shard   *flowtable.Shard // of the key, while it is locked
 	// predicted says whether the fast path has recognized the packet. If it has, hdr is filled in only when the packet has
