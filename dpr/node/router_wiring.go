@@ -56,8 +56,10 @@ type wiring struct {
 	routesValid  bool               // the routes need not be measured again
 	enginePeers  []dpr.Peer         // the peers as the engine has them
 	peersApplied bool               // the engine and the tunnel have the current peers and routes
-	peersChanged bool               // the peers have changed so that the pickers must be rebuilt in this round
 	shared       map[netip.Addr]int // the frontends that peers have too, each with the MTU of their tunnels
+	// needsNewPickers says that the pickers must be rebuilt in this round, since the peers or the addresses that were
+	// handed back have changed.
+	needsNewPickers bool
 
 	// The loop does these in the background; see startResets.
 	// unsolicited lists the connections whose clients have yet to be prompted to send a packet, which gets a reset if the
@@ -258,7 +260,7 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 }
 
 // applyPeers gives w.peers and w.routes to the engine, the prober, the notifier and the tunnel. It stores them for the
-// datapath's next state, and sets peersChanged.
+// datapath's next state, and sets needsNewPickers.
 func (w *wiring) applyPeers(s *setup, v *view) error {
 	all, routerCount := w.describePeers()
 	if err := w.engine.Control().SetPeers(all); err != nil {
@@ -266,7 +268,7 @@ func (w *wiring) applyPeers(s *setup, v *view) error {
 	}
 	w.enginePeers = all
 	w.shared = w.sharedMTUs()
-	w.peersChanged = true
+	w.needsNewPickers = true
 
 	// The list ends with the dead peers. They have no router to which anything could be sent.
 	routers := all[:routerCount]
