@@ -22,7 +22,7 @@ func (n *Node) Control() Control { return Control{n} }
 // Status returns the router's full status, which is zero while the host serves alone.
 func (c control) Status() status.Status {
 	if r, _ := c.node.running(); r != nil {
-		return inspected{router: r, node: c.node}.Status()
+		return inspectedRouter{router: r, node: c.node}.Status()
 	}
 	return status.Status{}
 }
@@ -30,7 +30,7 @@ func (c control) Status() status.Status {
 // Router returns the running router, or nil while the host serves alone.
 func (c control) Router() inspect.Router {
 	if r, _ := c.node.running(); r != nil {
-		return inspected{router: r, node: c.node}
+		return inspectedRouter{router: r, node: c.node}
 	}
 	return nil
 }

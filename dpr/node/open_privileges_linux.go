@@ -52,15 +52,15 @@ func requireCapabilities(needed []capability) error {
 	return fmt.Errorf("%w: this process lacks %s: %s", os.ErrPermission, strings.Join(missing, ", "), setting.HowToGet(missing...))
 }
 
-// needs decide which privileges a router goes on needing after its start. Its open sockets and maps work without any.
-type needs struct {
+// privilegeNeeds decide which privileges a router goes on needing after its start. Its open sockets and maps work without any.
+type privilegeNeeds struct {
 	isUserspace bool   // the router changes routes and nftables all the time
 	pin         string // the folder in which BPF pins a new map at each takeover, or ""
 }
 
 // listNeeds returns the needs of the router whose datapath has been attached.
-func (l *opener) listNeeds() needs {
-	n := needs{isUserspace: l.parts.datapathKind == Userspace}
+func (l *opener) listNeeds() privilegeNeeds {
+	n := privilegeNeeds{isUserspace: l.parts.datapathKind == Userspace}
 	if !n.isUserspace && l.parts.Pinned {
 		n.pin = l.cfg.Pin
 	}
@@ -68,7 +68,7 @@ func (l *opener) listNeeds() needs {
 }
 
 // check finds out which of the needed privileges this thread has lost.
-func (n needs) check() privilegeLoss {
+func (n privilegeNeeds) check() privilegeLoss {
 	lost, _ := listMissing(netCapabilities) // An error shows no loss.
 	lostForPins := n.listLostForPins()
 	describe := func(consequence string) string {
@@ -87,7 +87,7 @@ func (n needs) check() privilegeLoss {
 }
 
 // listLostForPins names what this thread lacks to pin a new map.
-func (n needs) listLostForPins() []string {
+func (n privilegeNeeds) listLostForPins() []string {
 	if n.pin == "" {
 		return nil
 	}

@@ -77,8 +77,8 @@ func (r *router) mayHaveSessions(s *Service) bool {
 	return health.Healthy || health.Unchecked
 }
 
-// A situation has the facts about a service and its router from which the router's own constraints follow.
-type situation struct {
+// serviceFacts are the facts about a service and its router from which the newFlowRules follow.
+type serviceFacts struct {
 	phase phase
 	// isStarting says that new flows still wait for this router, which has just restarted.
 	isStarting bool
@@ -96,8 +96,8 @@ type situation struct {
 	skipsWait bool
 }
 
-// A conduct says how the router treats the new flows of a service.
-type conduct struct {
+// newFlowRules say how the router treats the new flows of a service.
+type newFlowRules struct {
 	// needsRouter says that the kernel must not serve new flows without the router, not even in an overload.
 	needsRouter bool
 	// skipsWait says that the kernel is not told of needsRouter, so that no new flow waits for the next router.
@@ -113,33 +113,33 @@ type conduct struct {
 	judgesShares bool
 }
 
-// conduct derives the router's conduct from its situation.
-func (s situation) conduct() conduct {
-	isBalancing := s.phase == phaseBalancing
-	kernelDoesHarm := s.kernelDoesHarm
-	if s.isDryRun { // A dry run keeps new flows here anyway, unless this host is excluded.
-		kernelDoesHarm = s.isLocalExcluded
+// deriveRules returns the rules that follow from the facts.
+func (f serviceFacts) deriveRules() newFlowRules {
+	isBalancing := f.phase == phaseBalancing
+	kernelDoesHarm := f.kernelDoesHarm
+	if f.isDryRun { // A dry run keeps new flows here anyway, unless this host is excluded.
+		kernelDoesHarm = f.isLocalExcluded
 	}
-	needsRouter := kernelDoesHarm || s.isStarting
-	failsOpen := s.isBehind && !needsRouter
-	return conduct{
+	needsRouter := kernelDoesHarm || f.isStarting
+	failsOpen := f.isBehind && !needsRouter
+	return newFlowRules{
 		needsRouter:     needsRouter,
-		skipsWait:       needsRouter && s.skipsWait,
+		skipsWait:       needsRouter && f.skipsWait,
 		failsOpen:       failsOpen,
-		mustStay:        !isBalancing || s.noRedirects,
-		noTrials:        !isBalancing || s.isDryRun || failsOpen,
-		ignoresBindings: s.phase == phaseLearningNewService || s.isDryRun || s.noRedirects,
-		learnsSessions:  s.phase.isLearning(),
-		judgesShares:    isBalancing && !s.isStarting,
+		mustStay:        !isBalancing || f.noRedirects,
+		noTrials:        !isBalancing || f.isDryRun || failsOpen,
+		ignoresBindings: f.phase == phaseLearningNewService || f.isDryRun || f.noRedirects,
+		learnsSessions:  f.phase.isLearning(),
+		judgesShares:    isBalancing && !f.isStarting,
 	}
 }
 
-// constrain writes the conduct into the engine's constraints.
-func (c conduct) constrain(constraints *choice.Constraints) {
-	constraints.Behind = c.failsOpen
-	constraints.NoTrials = c.noTrials
-	constraints.IgnoresBindings = c.ignoresBindings && constraints.BindingTime() > 0
-	if c.learnsSessions {
+// constrain writes the rules into the engine's constraints.
+func (rules newFlowRules) constrain(constraints *choice.Constraints) {
+	constraints.Behind = rules.failsOpen
+	constraints.NoTrials = rules.noTrials
+	constraints.IgnoresBindings = rules.ignoresBindings && constraints.BindingTime() > 0
+	if rules.learnsSessions {
 		constraints.LearnsSessionsUntil = choice.NextSnapshot
 	}
 }

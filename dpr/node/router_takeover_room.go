@@ -17,18 +17,20 @@ import (
 // own. Only the owner of the addresses knows how many flows it has, and only the standby knows its room. So the owner
 // reports the number, and the standby warns if the sum would fill its table.
 
-// A demand adds up the flows that need room in a table.
-type demand struct{ connections, udpFlows int }
+// A tableDemand adds up the flows that need room in a table.
+type tableDemand struct{ connections, udpFlows int }
 
 // entries returns how many table entries the flows need. udpSessions is the number of all of this host's UDP sessions.
 // UDP flows beyond that number are not counted, since they are short exchanges such as DNS lookups, which can be
 // evicted. A session counts twice, since long-lived UDP flows get only half of the room that TCP leaves.
-func (d *demand) entries(udpSessions int) int { return d.connections + 2*min(d.udpFlows, udpSessions) }
+func (d *tableDemand) entries(udpSessions int) int {
+	return d.connections + 2*min(d.udpFlows, udpSessions)
+}
 
 // countRedirected adds to d the flows that this host has redirected to a peer, for the services that the peer reports.
 // The count of TCP connections is capped at the number that the peer reports, since this host's table also has forged
 // and ended connections. The count of UDP flows is not capped, since a report leaves out the sessions that are quiet.
-func (r *router) countRedirected(d *demand, peer *reports.Member) {
+func (r *router) countRedirected(d *tableDemand, peer *reports.Member) {
 	for _, s := range r.current.Load().Services {
 		reported := frontends.FindService(peer, s.Name)
 		if reported == nil {
@@ -63,7 +65,7 @@ func (r *router) findTakeoverFlows(now time.Time) reports.TakeoverFlows {
 	if standby == nil {
 		return reports.TakeoverFlows{}
 	}
-	var needed demand
+	var needed tableDemand
 	for i := range members {
 		// The standby has entries for the flows that it serves already.
 		if peer := &members[i]; !peer.Local && peer.ID != standby.ID {
@@ -95,7 +97,7 @@ func (r *router) addTakeoverUsage(usage map[flowcount.Table]flowcount.Usage) {
 	}
 
 	sessions := r.engine.Control().UDPSessions()
-	own := demand{udpFlows: sessions}
+	own := tableDemand{udpFlows: sessions}
 	for i := range peers {
 		r.countRedirected(&own, peers[i].Member)
 	}
