@@ -52,47 +52,47 @@ func (as *assigner) refuseFlow(p *Packet, j *job) {
 
 // unassignFlow deletes a flow from the flow table or from the Offload, whichever has it. A flow of the table also stops
 // counting as load.
-func (as *assigner) unassignFlow(j *job, b *assignment) {
-	if b.entry != nil {
-		as.view.countClosed(b.entry)
-		j.shard.Delete(b.entry)
-	} else if b.Peer != ThisHost || b.Relayed {
-		j.await(func() { as.engine.store.Delete(&b.FlowRecord) })
+func (as *assigner) unassignFlow(j *job, a *assignment) {
+	if a.entry != nil {
+		as.view.countClosed(a.entry)
+		j.shard.Delete(a.entry)
+	} else if a.Peer != ThisHost || a.Relayed {
+		j.await(func() { as.engine.store.Delete(&a.FlowRecord) })
 	}
 }
 
-// reassignOpenFlow moves a flow from its assignment b to the peer with which its client has completed the handshake,
+// reassignOpenFlow moves a flow from its assignment to the peer with which its client has completed the handshake,
 // and sends the client's packet there. The flow's new entry in the table begins in an open state, and not as a
 // handshake.
-func (as *assigner) reassignOpenFlow(p *Packet, j *job, b *assignment, peer PeerID) {
-	as.assignFlow(p, j, b, peer, false)
+func (as *assigner) reassignOpenFlow(p *Packet, j *job, a *assignment, peer PeerID) {
+	as.assignFlow(p, j, a, peer, false)
 	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
 		j.shard.Move(entry, flowtable.Class(as.tracker.openState(entry)), as.millis)
 	}
 }
 
 // sendByAssignment sends a packet where its flow is assigned.
-func (as *assigner) sendByAssignment(p *Packet, j *job, b *assignment) {
-	if b.entry != nil {
-		as.sender.sendByEntry(p, j, b.entry)
+func (as *assigner) sendByAssignment(p *Packet, j *job, a *assignment) {
+	if a.entry != nil {
+		as.sender.sendByEntry(p, j, a.entry)
 		return
 	}
-	j.route.relayed = b.Relayed
-	as.sender.sendToHost(p, j, b.Peer)
+	j.route.relayed = a.Relayed
+	as.sender.sendToHost(p, j, a.Peer)
 }
 
 // setRelayed makes a flow's packets take the tunnel, and its replies pass this host. It does nothing if this host
 // serves the flow, if the flow's peer is gone, or if that peer is known to be unable to send its replies through the
 // tunnel.
-func (as *assigner) setRelayed(j *job, b *assignment) {
-	if to := as.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
+func (as *assigner) setRelayed(j *job, a *assignment) {
+	if to := as.view.peer(a.Peer); a.Relayed || to == nil || to.noRelay {
 		return
 	}
 	as.count[flowsRelayed]++
-	if b.entry != nil {
-		b.entry.SetFlags(flagRelayed)
+	if a.entry != nil {
+		a.entry.SetFlags(flagRelayed)
 	} else {
-		j.await(func() { as.engine.cfg.Offload.SetRelayed(&b.FlowRecord) })
+		j.await(func() { as.engine.cfg.Offload.SetRelayed(&a.FlowRecord) })
 	}
 }
 
@@ -120,29 +120,29 @@ func (as *assigner) superviseLocalFlow(j *job) {
 // endSupervision stops watching a flow whose handshake is over. If this host serves the flow, its packets no longer
 // have to pass the engine for that purpose, so that the connection does not depend on the router. A flow to a peer is
 // left unchanged: it stays relayed, since its direct replies may not get through.
-func (as *assigner) endSupervision(j *job, b *assignment) {
-	if b.Peer != ThisHost {
+func (as *assigner) endSupervision(j *job, a *assignment) {
+	if a.Peer != ThisHost {
 		return
 	}
-	if b.entry == nil {
-		as.unassignFlow(j, b)
+	if a.entry == nil {
+		as.unassignFlow(j, a)
 		// A retransmitted SYN may be behind the ACK in the queue. Without an entry it would open a new flow, and the kernel
 		// would send the ACK to that flow's peer. The entry is not counted as load, and a full table does without it.
-		j.shard.Insert(j.key, *j.hash, as.millis, new(localPendingEntry(b.ISN)))
+		j.shard.Insert(j.key, *j.hash, as.millis, new(localPendingEntry(a.ISN)))
 		return
 	}
-	as.engine.setTwinFlag(b.entry, flagRelayed, false)
-	claim := as.engine.claimOf(b.entry)
-	isClaimedOnlyToSupervise := as.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey
+	as.engine.setTwinFlag(a.entry, flagRelayed, false)
+	claim := as.engine.claimOf(a.entry)
+	isClaimedOnlyToSupervise := as.engine.isClaimed(a.entry) && claim.Inner == claim.FlowKey
 	if isClaimedOnlyToSupervise {
 		as.engine.cfg.Steering.Release(claim)
-		as.engine.setTwinFlag(b.entry, flagTranslated, false)
+		as.engine.setTwinFlag(a.entry, flagTranslated, false)
 	}
 }
 
 // findReply returns the sequence number of the SYN-ACK with which this host's stack has replied to an offloaded flow.
 // hasReplied is false if the stack has sent no SYN-ACK.
-func (as *assigner) findReply(j *job, b *assignment) (isn uint32, hasReplied bool) {
-	j.await(func() { isn, hasReplied = as.engine.cfg.Offload.FindReply(&b.FlowRecord) })
+func (as *assigner) findReply(j *job, a *assignment) (isn uint32, hasReplied bool) {
+	j.await(func() { isn, hasReplied = as.engine.cfg.Offload.FindReply(&a.FlowRecord) })
 	return isn, hasReplied
 }

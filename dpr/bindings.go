@@ -158,23 +158,23 @@ func (pl placer) lockBinding(j *job) bindingSlot {
 }
 
 // isOver reports whether a binding has expired: it has been unused for its whole lifetime, or its service no longer
-// binds clients. b is the balancer of that service. An unproven binding lives for at most unprovenTime.
-func (t binding) isOver(b *balancer, now time.Duration) bool {
-	if !b.bindsClients() {
+// binds clients. bal is the balancer of that service. An unproven binding lives for at most unprovenTime.
+func (bd binding) isOver(bal *balancer, now time.Duration) bool {
+	if !bal.bindsClients() {
 		return true
 	}
-	lifetime := b.BindingTime()
-	if !t.isProven() {
+	lifetime := bal.BindingTime()
+	if !bd.isProven() {
 		lifetime = min(lifetime, unprovenTime)
 	}
-	return t.idleTime(now) >= lifetime
+	return bd.idleTime(now) >= lifetime
 }
 
 // isTooFarAhead reports whether a binding's time of last use lies further in the future than a renewal would now set it
 // (choice.RenewalLead). That happens if the persistence was shortened after a renewal. Unless the time is corrected,
 // the copies that a new router has fetched would expire before the next renewal is due.
-func (t binding) isTooFarAhead(b *balancer, now time.Duration) bool {
-	return -t.idleTime(now) > choice.RenewalLead(b.BindingTime())
+func (bd binding) isTooFarAhead(bal *balancer, now time.Duration) bool {
+	return -bd.idleTime(now) > choice.RenewalLead(bal.BindingTime())
 }
 
 // add gives an empty slot an unproven binding, which has no host yet. It leaves an existing binding alone. It returns
@@ -303,13 +303,13 @@ func (s *bindingSlot) rank(host uint32) uint64 {
 // router, which must not move the client. Otherwise the client is bound to this host, if this host may keep clients and
 // the table has room. proveClient does nothing for a direct client, or for a service without persistence.
 func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
-	b := v.balancerOf(flow.Service)
-	if !b.isPersistent() || v.isDirectClient(b, flow.Client) {
+	bal := v.balancerOf(flow.Service)
+	if !bal.isPersistent() || v.isDirectClient(bal, flow.Client) {
 		return
 	}
 	slot := e.lockBinding(v, v.bindingKey(flow), now)
 	defer slot.Unlock()
-	self := b.findID("")
+	self := bal.findID("")
 	switch {
 	case slot.isProven():
 		slot.renew(now)
@@ -322,6 +322,6 @@ func (e *Engine) proveClient(v *view, flow *flowtable.Key, now time.Duration) {
 }
 
 // describe returns a proven binding as the peers get it.
-func (t binding) describe(now time.Duration) choice.Binding {
-	return choice.Binding{Client: addrOf(t.entry.Key.Client), Host: t.host(), Version: t.version(), Idle: t.idleTime(now)}
+func (bd binding) describe(now time.Duration) choice.Binding {
+	return choice.Binding{Client: addrOf(bd.entry.Key.Client), Host: bd.host(), Version: bd.version(), Idle: bd.idleTime(now)}
 }

@@ -54,16 +54,16 @@ func (e control) RenewBinding(f *FlowInfo, now time.Time) {
 		return
 	}
 
-	b := s.currentBalancer()
-	isOtherHostsClient := v.foreign[key.Addr] && !b.isPersistent()
-	if isOtherHostsClient || v.isDirectClient(b, key.Client) || f.Idle >= b.BindingTime() {
+	bal := s.currentBalancer()
+	isOtherHostsClient := v.foreign[key.Addr] && !bal.isPersistent()
+	if isOtherHostsClient || v.isDirectClient(bal, key.Client) || f.Idle >= bal.BindingTime() {
 		return
 	}
 	slot := e.lockBinding(v, v.bindingKey(&key), e.clock(now))
 	defer slot.Unlock()
 	if slot.isProven() {
 		slot.renew(slot.now - f.Idle)
-	} else if host := b.findID(f.Peer); host.KeepsClients() && slot.admitsUDPClient(s) && slot.add() {
+	} else if host := bal.findID(f.Peer); host.KeepsClients() && slot.admitsUDPClient(s) && slot.add() {
 		slot.bind(host.Hash)
 	}
 }
@@ -78,13 +78,13 @@ func (e control) MergeBindings(service string, bindings iter.Seq[choice.Binding]
 		return
 	}
 	bindingTime := s.currentBalancer().BindingTime()
-	for t := range bindings {
-		if t.Idle >= bindingTime {
+	for bd := range bindings {
+		if bd.Idle >= bindingTime {
 			continue
 		}
-		t.Idle = max(t.Idle, -choice.RenewalLead(bindingTime))
-		slot := e.lockBinding(v, flowtable.Key{Client: wordsOf(t.Client), Service: s.index}, e.clock(now))
-		if hasRoom := slot.merge(&t); !hasRoom {
+		bd.Idle = max(bd.Idle, -choice.RenewalLead(bindingTime))
+		slot := e.lockBinding(v, flowtable.Key{Client: wordsOf(bd.Client), Service: s.index}, e.clock(now))
+		if hasRoom := slot.merge(&bd); !hasRoom {
 			s.markFull(slot.now)
 		}
 		slot.Unlock()
@@ -128,11 +128,11 @@ func (e *Engine) describeBindings(entries iter.Seq[flowtable.Entry], at time.Tim
 		var entry flowtable.Entry // outside of the loop, so that it is allocated once
 		for entry = range entries {
 			s := e.view.Load().services[entry.Key.Service] // the entry's service may be new
-			t := binding{&entry}
-			if s == nil || !t.isProven() || t.isOver(s.currentBalancer(), now) {
+			bd := binding{&entry}
+			if s == nil || !bd.isProven() || bd.isOver(s.currentBalancer(), now) {
 				continue
 			}
-			if !yield(s.Name, t.describe(now)) {
+			if !yield(s.Name, bd.describe(now)) {
 				return
 			}
 		}
@@ -147,9 +147,9 @@ func (e control) ExpireBindings(at time.Time) {
 	var entry flowtable.Entry // outside of the loop, so that it is allocated once
 	for entry = range e.bindings.all() {
 		v := e.view.Load()
-		t := binding{&entry}
-		b := v.balancerOf(entry.Key.Service)
-		if t.isOver(b, now) || t.isTooFarAhead(b, now) {
+		bd := binding{&entry}
+		bal := v.balancerOf(entry.Key.Service)
+		if bd.isOver(bal, now) || bd.isTooFarAhead(bal, now) {
 			slot := e.lockBinding(v, entry.Key, now) // which does the work
 			slot.Unlock()
 		}

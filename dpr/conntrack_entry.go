@@ -249,28 +249,28 @@ type binding struct{ entry *flowtable.Entry }
 
 // isProven reports whether the client has a binding, and that binding is valid on all hosts. One that only a SYN has made
 // is not, since the SYN may be forged; see classUnproven.
-func (t binding) isProven() bool { return t.entry != nil && t.entry.Class() != classUnproven }
+func (bd binding) isProven() bool { return bd.entry != nil && bd.entry.Class() != classUnproven }
 
-func (t binding) host() uint32    { return t.entry.Peer() }
-func (t binding) version() uint32 { return t.entry.Word }
-func (t binding) idLen() uint8    { return uint8(t.entry.Flags()) }
+func (bd binding) host() uint32    { return bd.entry.Peer() }
+func (bd binding) version() uint32 { return bd.entry.Word }
+func (bd binding) idLen() uint8    { return uint8(bd.entry.Flags()) }
 
-func (t binding) setHost(host, version uint32) {
-	t.entry.Assign(host, t.entry.Seq())
-	t.entry.Word = version
+func (bd binding) setHost(host, version uint32) {
+	bd.entry.Assign(host, bd.entry.Seq())
+	bd.entry.Word = version
 }
 
 // setIDLen stores the length of the client's QUIC IDs in the binding. It does nothing if n is 0, which means unknown.
-func (t binding) setIDLen(n uint8) {
+func (bd binding) setIDLen(n uint8) {
 	if n != 0 {
-		t.entry.ClearFlags(0xff)
-		t.entry.SetFlags(uint16(n))
+		bd.entry.ClearFlags(0xff)
+		bd.entry.SetFlags(uint16(n))
 	}
 }
 
-func (t binding) setLastUse(at time.Duration) { t.entry.SetSeq(uint32(at.Milliseconds())) }
+func (bd binding) setLastUse(at time.Duration) { bd.entry.SetSeq(uint32(at.Milliseconds())) }
 
 // idleTime returns the time since the binding's last use. It is negative if a renewal has set that time in the future.
-func (t binding) idleTime(now time.Duration) time.Duration {
-	return time.Duration(int32(uint32(now.Milliseconds())-t.entry.Seq())) * time.Millisecond
+func (bd binding) idleTime(now time.Duration) time.Duration {
+	return time.Duration(int32(uint32(now.Milliseconds())-bd.entry.Seq())) * time.Millisecond
 }

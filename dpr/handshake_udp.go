@@ -18,19 +18,19 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	}
 	entry := r.lockFlow(&j, flowtable.NoHint)
 	defer j.shard.Unlock()
-	b := r.findAssignment(&j, entry)
-	if b.Peer == ThisHost {
+	a := r.findAssignment(&j, entry)
+	if a.Peer == ThisHost {
 		return true // An earlier error has made the flow leave the peer.
 	}
 	if r.balancer.twin != nil {
 		return false // The browser goes back to TCP, and keeps its session.
 	}
 	hash := r.refusalHash(&j)
-	refused := r.engine.refusals.find(hash, r.now).with(b.Peer)
+	refused := r.engine.refusals.find(hash, r.now).with(a.Peer)
 	if _, found := r.placer.placeAgain(&j, refused.hosts(), preferThisHost); !found {
 		return false
 	}
 	r.engine.refusals.store(hash, refused, r.now)
-	r.assigner.unassignFlow(&j, b)
+	r.assigner.unassignFlow(&j, a)
 	return true
 }

@@ -66,26 +66,26 @@ type assignment struct {
 // findAssignment returns the assignment of a packet's flow, from the Offload or else from entry, which may be nil. For
 // an unknown flow it returns ThisHost and the state Closed. The result is valid until the next call.
 func (c *callState) findAssignment(j *job, entry *flowtable.Entry) *assignment {
-	b := &c.lastAssignment
-	b.FlowRecord = flowRecordOf(j)
-	b.entry = nil
+	a := &c.lastAssignment
+	a.FlowRecord = flowRecordOf(j)
+	a.entry = nil
 
 	var isOffloaded bool
-	j.await(func() { isOffloaded = c.engine.store.Find(&b.FlowRecord) })
+	j.await(func() { isOffloaded = c.engine.store.Find(&a.FlowRecord) })
 	switch {
 	case isOffloaded:
 	case entry != nil:
-		b.entry = entry
-		b.Peer = hostOf(entry)
-		b.State = stateOf(entry)
-		b.ISN = tcpFlow{entry}.clientISN()
-		b.ResetEarlier = hasFlags(entry, flagResetEarlier)
-		b.Relayed = entry.Flags()&flagRelayed != 0
+		a.entry = entry
+		a.Peer = hostOf(entry)
+		a.State = stateOf(entry)
+		a.ISN = tcpFlow{entry}.clientISN()
+		a.ResetEarlier = hasFlags(entry, flagResetEarlier)
+		a.Relayed = entry.Flags()&flagRelayed != 0
 	default:
-		b.Peer = ThisHost
-		b.State = flowstate.Closed
+		a.Peer = ThisHost
+		a.State = flowstate.Closed
 	}
-	return b
+	return a
 }
 
 // flowRecordOf describes a packet's flow for the Offload.
@@ -117,10 +117,10 @@ func (c *callState) isDirectClient(j *job) bool {
 	return c.view.isDirectClient(c.balancer, j.key.Client)
 }
 
-// isDirectClient reports whether a client is direct for the service whose balancer is b: the service lists it, or it is
+// isDirectClient reports whether a client is direct for the service whose balancer is bal: the service lists it, or it is
 // a peer and the service treats peers as direct.
-func (v *view) isDirectClient(b *balancer, client [2]uint64) bool {
+func (v *view) isDirectClient(bal *balancer, client [2]uint64) bool {
 	addr := bytes16(client)
-	isFromPeer := b.PeersAreDirect && v.isPeerAddr(&addr)
-	return isFromPeer || b.listsAsDirect(addrOf(client))
+	isFromPeer := bal.PeersAreDirect && v.isPeerAddr(&addr)
+	return isFromPeer || bal.listsAsDirect(addrOf(client))
 }

@@ -56,14 +56,14 @@ func (pl placer) ejectionOf(j *job, peer PeerID) choice.EjectionKind {
 // placeTrial returns a placement at an ejected peer if it is this new flow's turn to try one, and otherwise false. A
 // fixed share of the flows are trials. If trials were made at fixed times instead, an attacker's flows could use them
 // all up.
-func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
-	c := pl.balancer
-	if !needsTrials(c.Constraints) {
+func (pl placer) placeTrial(j *job) (place placement, isTrial bool) {
+	bal := pl.balancer
+	if !needsTrials(bal.Constraints) {
 		return placement{}, false
 	}
 
 	random := pl.policyFlow(j).Conn >> 16 // policies use the lower bits
-	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
+	if share := uint64(max(cheapTrialShare, len(bal.peers))); random%share == 0 {
 		isSilent := func(ejection *choice.Ejection, _ PeerID) bool { return ejection.Kind == choice.NoHandshake }
 		if peer := pl.findEjected(j, random/share, isSilent); peer != NoPeer {
 			return placement{peer: peer, outcome: onTrial, isSupervised: true}, true

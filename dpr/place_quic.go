@@ -174,8 +174,8 @@ func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 }
 
 // findBoundHost returns the host of a client's binding, and whether that host can go on with the client's connection.
-func (pl placer) findBoundHost(j *job, t binding) (host PeerID, canGoOn bool) {
-	c := pl.balancer.findHash(t.host())
+func (pl placer) findBoundHost(j *job, bd binding) (host PeerID, canGoOn bool) {
+	c := pl.balancer.findHash(bd.host())
 	if c == nil {
 		return NoPeer, false
 	}

@@ -12,27 +12,27 @@ import (
 // nothing if SetSocketCounts does not count the service's connections, if the engine must see each SYN, or if the
 // picker is no lb.QuotaPicker.
 func (s *serviceState) grantLocalQuota() {
-	c := s.balancer.Load()
-	if c == nil || s.load.sockets.Load() == nil || needsAllSYNs(c.Constraints) {
+	bal := s.balancer.Load()
+	if bal == nil || s.load.sockets.Load() == nil || needsAllSYNs(bal.Constraints) {
 		return
 	}
-	picker, hasQuota := c.picker.(lb.QuotaPicker)
+	picker, hasQuota := bal.picker.(lb.QuotaPicker)
 	if !hasQuota {
 		return
 	}
-	defer c.recoverPanic()
+	defer bal.recoverPanic()
 	s.local.setLocalQuota(picker.LocalQuota() - 1)
-	if s.balancer.Load() != c {
+	if s.balancer.Load() != bal {
 		s.local.setLocalQuota(0) // the snapshot was old
 	}
 }
 
 // needsAllSYNs reports whether the engine must see each SYN, because the constraints may overrule the policy's choice.
-func needsAllSYNs(v *choice.Constraints) bool {
-	hasDirectClients := v.PeersAreDirect || len(v.Direct) > 0
-	refusesDirectClients := hasDirectClients && len(v.TakenOver) > 0
-	mayGetProbes := len(v.HandedBack) > 0 // An Offload does not recognise the owner's probes at these frontends.
-	return needsTrials(v) || v.BindingTime() > 0 || v.LocalExcluded || refusesDirectClients || mayGetProbes
+func needsAllSYNs(c *choice.Constraints) bool {
+	hasDirectClients := c.PeersAreDirect || len(c.Direct) > 0
+	refusesDirectClients := hasDirectClients && len(c.TakenOver) > 0
+	mayGetProbes := len(c.HandedBack) > 0 // An Offload does not recognise the owner's probes at these frontends.
+	return needsTrials(c) || c.BindingTime() > 0 || c.LocalExcluded || refusesDirectClients || mayGetProbes
 }
 
 // setLocalQuota lets the Offload leave the next n connections to this host.

@@ -348,8 +348,8 @@ func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 
 // write sends each packet to the output for its verdict, and keeps the order of the packets within each output. sorted
 // is scratch space.
-func (p *outputs) write(pkts, sorted []Packet) error {
-	for i, to := range p {
+func (o *outputs) write(pkts, sorted []Packet) error {
+	for i, to := range o {
 		sorted = sorted[:0]
 		for j := range pkts {
 			if outputOf(&pkts[j]) == output(i) {

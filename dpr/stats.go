@@ -93,9 +93,9 @@ type stripedCounters [8]struct {
 const cacheLine = 128
 
 // total returns the sum of a counter.
-func (t *stripedCounters) total(counter int) (sum uint64) {
-	for i := range t {
-		sum += t[i].counters[counter].Load()
+func (s *stripedCounters) total(counter int) (sum uint64) {
+	for i := range s {
+		sum += s[i].counters[counter].Load()
 	}
 	return sum
 }

@@ -33,10 +33,10 @@ func (c *callState) tallyOf(j *job, peer PeerID) *pathTally {
 
 // countTry counts a SYN that was just given to a host. If that is a peer, the SYN counts as sent on its path. If this host
 // has got it instead of a peer whose path is in doubt, it counts as diverted from that path.
-func (c *callState) countTry(j *job, s *handshake) {
-	if s.host() != ThisHost {
-		c.tallyOf(j, s.host()).sent.Add(1)
-	} else if doubted := s.doubtedPeer(); doubted != NoPeer {
+func (c *callState) countTry(j *job, hs *handshake) {
+	if hs.host() != ThisHost {
+		c.tallyOf(j, hs.host()).sent.Add(1)
+	} else if doubted := hs.doubtedPeer(); doubted != NoPeer {
 		c.tallyOf(j, doubted).diverted.Add(1)
 	}
 }
@@ -44,23 +44,23 @@ func (c *callState) countTry(j *job, s *handshake) {
 // countSupervised updates the tallies when a client has completed a supervised handshake, which is one whose replies
 // have passed this host. It counts the outcome for the serving host's path, and for the path of any peer that the flow
 // has left or avoided.
-func (c *callState) countSupervised(j *job, s *handshake) {
-	path := c.tallyOf(j, s.host())
-	triedUsualWay := s.wasRetransmitted() && s.host() == s.tries[0].host
+func (c *callState) countSupervised(j *job, hs *handshake) {
+	path := c.tallyOf(j, hs.host())
+	triedUsualWay := hs.wasRetransmitted() && hs.host() == hs.tries[0].host
 	switch {
-	case s.hasWaited && s.isAtSession():
+	case hs.hasWaited && hs.isAtSession():
 		path.settled.Add(1)
 	case triedUsualWay:
-		c.countHelped(j, s.currentTry(), &path.relayed)
+		c.countHelped(j, hs.currentTry(), &path.relayed)
 	default:
-		c.countHelped(j, s.currentTry(), &path.relayedAtOnce)
+		c.countHelped(j, hs.currentTry(), &path.relayedAtOnce)
 	}
 
 	// A host whose reply was lost has answered the SYN, so it is not counted as silent. Only its path is in doubt.
-	if abandoned := s.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !s.hasSecondSYN {
+	if abandoned := hs.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !hs.hasSecondSYN {
 		c.countHelped(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
 	}
-	if doubted := s.doubtedPeer(); doubted != NoPeer {
+	if doubted := hs.doubtedPeer(); doubted != NoPeer {
 		c.tallyOf(j, doubted).served.Add(1)
 	}
 }

@@ -24,30 +24,30 @@ const (
 )
 
 // claimTUN creates the TUN of a router or of a check, which also serves as a lock. It fails with ErrRouterRunning if a
-// router is running. The exception is a check that was given the sockets of that router in l.replaced.
-func (l *opener) claimTUN() (*tun.Interface, error) {
-	if l.tunName != checkTUNName {
+// router is running. The exception is a check that was given the sockets of that router in o.replaced.
+func (o *opener) claimTUN() (*tun.Interface, error) {
+	if o.tunName != checkTUNName {
 		if err := refuseOtherRouter(); err != nil {
 			return nil, err
 		}
-		t, err := tun.Open(l.tunName)
+		t, err := tun.Open(o.tunName)
 		if errors.Is(err, unix.EBUSY) {
 			err = errTUNTaken
 		}
 		return t, err
 	}
-	return l.claimCheckTUN()
+	return o.claimCheckTUN()
 }
 
 // claimCheckTUN is claimTUN for a check. It waits for other checks to end.
-func (l *opener) claimCheckTUN() (*tun.Interface, error) {
+func (o *opener) claimCheckTUN() (*tun.Interface, error) {
 	var t *tun.Interface
 	var err error
 	pollUntil(func() bool {
 		t, err = tun.Open(checkTUNName)
 		return !errors.Is(err, unix.EBUSY)
 	})
-	if err != nil || len(l.replaced) > 0 {
+	if err != nil || len(o.replaced) > 0 {
 		return t, err
 	}
 	if err := refuseOtherRouter(); err != nil {
@@ -81,8 +81,8 @@ func refuseOtherRouter() error {
 
 // awaitChecks makes a router wait until no call of Check holds its ports, for checkTimeout at most. In a check it
 // returns at once.
-func (l *opener) awaitChecks() error {
-	pollUntil(func() bool { return l.tunName == checkTUNName || !hasInterface(checkTUNName) })
+func (o *opener) awaitChecks() error {
+	pollUntil(func() bool { return o.tunName == checkTUNName || !hasInterface(checkTUNName) })
 	return nil
 }
 

@@ -59,10 +59,10 @@ type privilegeNeeds struct {
 }
 
 // listNeeds returns the needs of the router whose datapath has been attached.
-func (l *opener) listNeeds() privilegeNeeds {
-	n := privilegeNeeds{isUserspace: l.parts.datapathKind == Userspace}
-	if !n.isUserspace && l.parts.Pinned {
-		n.pin = l.cfg.Pin
+func (o *opener) listNeeds() privilegeNeeds {
+	n := privilegeNeeds{isUserspace: o.parts.datapathKind == Userspace}
+	if !n.isUserspace && o.parts.Pinned {
+		n.pin = o.cfg.Pin
 	}
 	return n
 }

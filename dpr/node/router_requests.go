@@ -173,29 +173,29 @@ func newInbox() *inbox {
 }
 
 // post queues an event, and fails only if ctx is done first.
-func (b *inbox) post(ctx context.Context, e cluster.Event) error {
+func (in *inbox) post(ctx context.Context, e cluster.Event) error {
 	select {
-	case b.events <- &e:
-		cadence.Signal(b.wake)
+	case in.events <- &e:
+		cadence.Signal(in.wake)
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func (b *inbox) postRetirement(ctx context.Context, host string) error {
-	return b.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
+func (in *inbox) postRetirement(ctx context.Context, host string) error {
+	return in.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
 // postUnverified queues a report that needs verifying, unless isBusy is set or the queue is full. It never blocks.
-func (b *inbox) postUnverified(r reports.Report, at time.Time) (queued bool) {
-	if b.isBusy.Load() {
+func (in *inbox) postUnverified(r reports.Report, at time.Time) (queued bool) {
+	if in.isBusy.Load() {
 		return false
 	}
 	request := cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}
 	select {
-	case b.unverified <- &cluster.Event{Request: request}:
-		cadence.Signal(b.wake)
+	case in.unverified <- &cluster.Event{Request: request}:
+		cadence.Signal(in.wake)
 		return true
 	default:
 		return false
@@ -203,8 +203,8 @@ func (b *inbox) postUnverified(r reports.Report, at time.Time) (queued bool) {
 }
 
 // take returns the events that are waiting. Only the loop calls it.
-func (b *inbox) take() (events []cluster.Event) {
-	for _, queue := range []chan *cluster.Event{b.events, b.unverified} {
+func (in *inbox) take() (events []cluster.Event) {
+	for _, queue := range []chan *cluster.Event{in.events, in.unverified} {
 		for range len(queue) {
 			event := <-queue
 			events = append(events, *event)
