@@ -26,7 +26,7 @@ func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 	return n, nil
 }
 
-// unpack moves packets from the unread messages to pkts, and returns how many elements it filled.
+// unpack moves packets from the unread bundles to pkts, and returns how many elements it filled.
 func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 	peers := u.peers.Load()
 	now := time.Since(u.opened)
@@ -69,8 +69,8 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 	return n
 }
 
-// first returns the first datagram of a received message.
-func (m *message) first() []byte {
+// first returns the first datagram of a received bundle.
+func (m *bundle) first() []byte {
 	if m.size == 0 || len(m.b) <= max(m.size, headerLen) {
 		return m.b
 	}

@@ -123,7 +123,7 @@ func (s *rawSideSocket) poll(handle func([]byte, netip.Addr)) (complete bool) {
 	return s.drops == before
 }
 
-func (s *rawSideSocket) send(msgs []message) (sent int) {
+func (s *rawSideSocket) send(msgs []bundle) (sent int) {
 	s.outMu.Lock()
 	defer s.outMu.Unlock()
 	for len(msgs) > 0 {

@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// A message is one datagram, or several of one length that the system handles as one (UDP GSO and GRO).
-type message struct {
+// A bundle is one datagram, or several of one length that the system handles as one (UDP GSO and GRO).
+type bundle struct {
 	b    []byte
 	size int // of each datagram but the last, in bytes; 0 if there is one
 	addr netip.AddrPort
@@ -18,12 +18,12 @@ type message struct {
 }
 
 // datagrams iterates over the datagrams.
-func (m *message) datagrams() iter.Seq[[]byte] {
+func (m *bundle) datagrams() iter.Seq[[]byte] {
 	return slices.Chunk(m.b, cmp.Or(m.size, len(m.b)))
 }
 
-// countDatagrams returns the number of datagrams in a message that is not empty.
-func (m *message) countDatagrams() int {
+// countDatagrams returns the number of datagrams in a bundle that is not empty.
+func (m *bundle) countDatagrams() int {
 	if m.size == 0 {
 		return 1
 	}
@@ -32,11 +32,11 @@ func (m *message) countDatagrams() int {
 
 // A socket is a Conn that takes batches. One goroutine receives while another one sends.
 type socket interface {
-	// receive waits for messages. They are valid until the next call.
-	receive() ([]message, error)
-	// send sends messages from the front, and returns how many. If it is none, the first one failed.
-	send([]message) int
-	// allowFragments says whether the system may fragment the next messages. If not, it sends all that fit the
+	// receive waits for bundles. They are valid until the next call.
+	receive() ([]bundle, error)
+	// send sends bundles from the front, and returns how many. If it is none, the first one failed.
+	send([]bundle) int
+	// allowFragments says whether the system may fragment the next bundles. If not, it sends all that fit the
 	// interface, whatever it knows about the path.
 	allowFragments(bool)
 }
@@ -45,7 +45,7 @@ type socket interface {
 type plainSocket struct {
 	conn Conn
 	buf  []byte
-	in   [1]message
+	in   [1]bundle
 }
 
 func newPlainSocket(conn Conn) *plainSocket {
@@ -54,16 +54,16 @@ func newPlainSocket(conn Conn) *plainSocket {
 
 func (s *plainSocket) allowFragments(bool) {}
 
-func (s *plainSocket) receive() ([]message, error) {
+func (s *plainSocket) receive() ([]bundle, error) {
 	n, from, err := s.conn.ReadFromUDPAddrPort(s.buf)
 	if err != nil {
 		return nil, err
 	}
-	s.in[0] = message{b: s.buf[:n], addr: from}
+	s.in[0] = bundle{b: s.buf[:n], addr: from}
 	return s.in[:], nil
 }
 
-func (s *plainSocket) send(msgs []message) int {
+func (s *plainSocket) send(msgs []bundle) int {
 	m := &msgs[0]
 	for b := range m.datagrams() {
 		if _, err := s.conn.WriteToUDPAddrPort(b, m.addr); err != nil {

@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	// sendBatch is the most messages in one system call, and sendBytes the room for them.
+	// sendBatch is the most bundles in one system call, and sendBytes the room for them.
 	sendBatch = 64*batchsize.Normal + 2*batchsize.Tiny
 	sendBytes = 128 << 10
 
-	// Linux's limits for one message with UDP GSO.
+	// Linux's limits for one bundle with UDP GSO.
 	maxGSOSegments = 64
 	maxGSOBytes    = dpr.MaxPacket - header.IPv6Len - header.UDPLen
 )
@@ -24,10 +24,10 @@ const (
 type outbox struct {
 	split       segment.Splitter
 	buf         []byte
-	msgs        []message
-	packetIndex [sendBatch]int // the index of each message's packet
+	msgs        []bundle
+	packetIndex [sendBatch]int // the index of each bundle's packet
 
-	refused     int // how many packets had a message that failed
+	refused     int // how many packets had a bundle that failed
 	lastRefused int // the index of the last such packet, or -1
 }
 
@@ -112,7 +112,7 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 			out.buf = append(out.buf, payload...)
 			out.buf = append(out.buf, padding...)
 		}
-		m := message{b: out.buf[start:], addr: to.addr, tos: tosOf(b)}
+		m := bundle{b: out.buf[start:], addr: to.addr, tos: tosOf(b)}
 		if n > 1 {
 			m.size = size
 		}
@@ -135,10 +135,10 @@ func (u *Uplink) sendKeepalive(to *peer, now time.Duration) {
 	head[optionsOffset] = optionGRO
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.socket.send([]message{{b: head, addr: to.addr}}) // if it is lost, the peer is only slower
+	u.socket.send([]bundle{{b: head, addr: to.addr}}) // if it is lost, the peer is only slower
 }
 
-// flush sends the outbox's messages, and skips those that fail.
+// flush sends the outbox's bundles, and skips those that fail.
 func (u *Uplink) flush() {
 	out := &u.out
 	for at := 0; at < len(out.msgs); {
