@@ -108,6 +108,9 @@ func (s *Proxy) Matches(index int, mac net.HardwareAddr) bool {
 	return index == s.ifi.Index && slices.Equal(mac, s.ifi.HardwareAddr)
 }
 
+// Index returns the index of the Proxy's interface.
+func (s *Proxy) Index() int { return s.ifi.Index }
+
 func (s *Proxy) open() (err error) {
 	if s.ifi, err = net.InterfaceByName(s.cfg.Interface); err != nil {
 		return err

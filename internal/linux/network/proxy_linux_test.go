@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -71,8 +72,9 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	addBareHost(t, network, "gateway", "192.0.2.9/24", "198.18.0.9/24", "2001:db8::9/64", "fe80::9/64")
 	v4, v6 := h.runProxies(t, "192.0.2.1"), h.runProxies(t, "2001:db8::1")
 	h.route(t, "10.0.0.0/8", "192.0.2.9")
+	require.True(t, v4.IsIsolated(t.Context()), "only a default gateway counts")
 	h.route(t, "0.0.0.0/0", "198.18.0.9")
-	require.True(t, v4.IsIsolated(t.Context()), "no default gateway is on a network of its services")
+	requireSoon(t, "a gateway on another network", func() bool { return !v4.IsIsolated(t.Context()) })
 	h.route(t, "0.0.0.0/0", "192.0.2.8")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
@@ -84,6 +86,41 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	h.route(t, "0.0.0.0/0", "192.0.2.9")
 	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first reply is enough
 	requireSoon(t, "IPv4", func() bool { return !v4.IsIsolated(t.Context()) })
+}
+
+// A floating address has no network, and so no gateway. The route comes after the start, as it may at boot.
+func TestGatewayIsAskedWhereverTheFrontendIs(t *testing.T) {
+	t.Parallel()
+	for family, tt := range map[string]struct{ node, gateway, floating, everywhere string }{
+		"IPv4": {"192.0.2.1/24", "192.0.2.9/24", "203.0.113.1/32", "0.0.0.0/0"},
+		"IPv6": {"2001:db8::1/64", "2001:db8::9/64", "2001:db8:7::1/128", "::/0"},
+	} {
+		for _, holder := range []string{"eth0", "lo"} {
+			t.Run(family+" on "+holder, func(t *testing.T) {
+				t.Parallel()
+				withoutLength := func(prefix string) netip.Addr { return netip.MustParsePrefix(prefix).Addr() }
+				network := lab.NewForTest(t)
+				h := addBareHost(t, network, "a", tt.node)
+				addBareHost(t, network, "gateway", tt.gateway)
+				floating, err := netlink.ParseAddr(tt.floating)
+				require.NoError(t, err)
+				require.NoError(t, h.Netlink().AddrAdd(h.nic(t, holder), floating))
+
+				l := h.open(t, withoutLength(tt.node).String())
+				l.SetFrontends([]netip.Addr{withoutLength(tt.floating)})
+				require.NoError(t, h.Do(l.OpenProxies))
+				var running sync.WaitGroup
+				running.Go(func() { _ = l.RunProxies(t.Context()) })
+				running.Go(func() { _ = l.Watch(t.Context(), func() error { return nil }) })
+				t.Cleanup(running.Wait)
+
+				require.True(t, l.IsIsolated(t.Context()))
+				h.route(t, tt.everywhere, withoutLength(tt.gateway).String())
+				requireSoon(t, "the gateway answers", func() bool { return !l.IsIsolated(t.Context()) })
+				require.False(t, l.OnLinkPrefix(withoutLength(tt.gateway)).IsValid(), "no address there may be taken over by proxy")
+			})
+		}
+	}
 }
 
 // leadsTo reports whether this host's kernel sends the packets for an address to another host.
