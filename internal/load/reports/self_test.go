@@ -2,6 +2,7 @@ package reports
 
 import (
 	"context"
+	"math"
 	"net/netip"
 	"sync/atomic"
 	"testing"
@@ -124,4 +125,18 @@ func TestSettersKeepTheReportValid(t *testing.T) {
 	r, _ := b.Report(at(0))
 	require.Equal(t, Draining, r.State)
 	require.Len(t, r.Takeovers, maxTakeovers)
+}
+
+func TestHostSeesItsSharesAsItsPeersDo(t *testing.T) {
+	table := NewTable(TableConfig{})
+	require.NoError(t, table.SetSelf(Self{ID: "h1", Services: []LocalService{{Name: "www"}}}))
+	for _, x := range []float64{0, 1, 1.5, -0.1, math.MaxFloat32, math.NaN(), math.Inf(1), math.Inf(-1)} {
+		share := float32(x)
+		table.SetResources(lb.Resources{CPU: share, Memory: share, Disk: share, Network: share})
+		require.NoError(t, table.SetNamedResources([]lb.NamedResource{{Name: "queue", Used: share}}, at(0)))
+		want := decodeShare(encodeShare(share))
+		own := table.Snapshot("www", at(0)).Hosts[0]
+		require.Equal(t, lb.Resources{CPU: want, Memory: want, Disk: want, Network: want}, own.Load, x)
+		require.Equal(t, want, own.NamedResources[0].Used, x)
+	}
 }
