@@ -1,9 +1,12 @@
 package field
 
 import (
+	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -199,4 +202,108 @@ func TestBalancePeersAtVirtualAddress(t *testing.T) {
 		return h.router.Output(), strings.Contains(h.router.Output(), warning+"10.2.0.52")
 	})
 	require.Equal(t, 1, strings.Count(h.router.Output(), warning+"10.2.0.51"), "the start warns, and a reload does not repeat that")
+}
+
+const virtualAddr = "192.0.2.100" // as in the guide
+
+// readVirtualAddrFile returns the file in a folder that the recipe for a virtual address gives.
+func readVirtualAddrFile(t *testing.T, folder string) (name, text string) {
+	section := readSection(t, "../../../docs/MIGRATING.md", "Keeping a virtual address")
+	file := regexp.MustCompile("(?m)^# " + folder + "/(.+)\n([^`]*)").FindStringSubmatch(section)
+	require.NotNil(t, file, "the guide gives no file in %s, so a reboot undoes its recipe", folder)
+	return file[1], file[2]
+}
+
+// applySysctlFile does what a boot does with the recipe's file in /etc/sysctl.d.
+func (h *host) applySysctlFile() {
+	name, text := readVirtualAddrFile(h.t, "/etc/sysctl.d")
+	require.Equal(h.t, ".conf", filepath.Ext(name), "a boot reads no other files")
+	path := filepath.Join(h.dir, name)
+	require.NoError(h.t, os.WriteFile(path, []byte(text), 0o644))
+	h.shell("sysctl -p " + path)
+}
+
+// startAddressUnit does what a boot does with the recipe's unit.
+func (h *host) startAddressUnit() {
+	name, text := readVirtualAddrFile(h.t, "/etc/systemd/system")
+	commands := readRecipe(h.t, "../../../docs/MIGRATING.md", "Keeping a virtual address")
+	require.Contains(h.t, commands, "systemctl enable --now "+name)
+	require.Contains(h.t, text, "[Install]\nWantedBy=multi-user.target\n")
+	for _, command := range regexp.MustCompile(`(?m)^ExecStart=(.*)`).FindAllStringSubmatch(text, -1) {
+		h.shell(command[1])
+	}
+}
+
+// claimsVirtualAddr reports whether ARP leads the gateway to the host. The host may answer the gateway's request, or
+// name the address in a request of its own.
+func (s *site) claimsVirtualAddr(h *host) bool {
+	s.gateway.shell("ip neigh flush all")
+	h.shell("ip neigh flush all")
+	send := func(from machine, source, to string) {
+		require.NoError(s.t, from.Do(func() error {
+			c, err := net.DialUDP("udp", &net.UDPAddr{IP: net.ParseIP(source)}, &net.UDPAddr{IP: net.ParseIP(to), Port: 9})
+			if err != nil {
+				return err
+			}
+			_, err = c.Write([]byte("?"))
+			return errors.Join(err, c.Close())
+		}))
+	}
+	send(h.machine, virtualAddr, s.gateway.Addr4().String())
+	send(s.gateway, "", virtualAddr)
+	var entry string
+	await(s.t, "the gateway has resolved the address, or given up", func() (string, bool) {
+		entry = s.gateway.shell("ip neigh show " + virtualAddr)
+		return entry, strings.Contains(entry, "lladdr") || strings.Contains(entry, "FAILED")
+	})
+	return strings.Contains(entry, "lladdr")
+}
+
+// The hosts have just booted, so they have only what the guide's files give them.
+func TestVirtualAddressAfterABoot(t *testing.T) {
+	lab.Require(t)
+	skip.Without(t, "sysctl")
+	t.Parallel()
+	s := newSite(t, 2, bpf)
+	h1, h2 := s.host(1), s.host(2)
+	s.gateway.shell("ip addr add 192.0.2.254/24 dev eth0; sysctl net.ipv4.neigh.eth0.mcast_solicit=1")
+	h1.startAddressUnit()
+	require.True(t, s.claimsVirtualAddr(h1), "control: without the sysctls, a host takes the address from keepalived's")
+
+	h1.applySysctlFile()
+	h2.applySysctlFile()
+	h2.startAddressUnit()
+	require.False(t, s.claimsVirtualAddr(h2))
+
+	h1.shell("ip addr add " + virtualAddr + "/32 dev eth0") // as keepalived does
+	h1.frontend = netip.MustParseAddr(virtualAddr)
+	s.configureAll("interfaces", "[eth0]")
+	s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: ["+virtualAddr+"], check: {fall: 1}}]")
+	s.startServers()
+	s.launchRouters()
+	s.awaitRedirect(h1)
+}
+
+// With use_vmac, keepalived puts the address on a macvlan, where the clients' packets then arrive.
+func TestDoctorNamesAnInterfaceThatIsOmitted(t *testing.T) {
+	t.Parallel()
+	logtest.Expect(t, "no reports from some peers")
+	h := newLAN(t, "a").hosts[0]
+	h.shell(`ip link add vrrp.51 link eth0 up type macvlan
+		ip addr add 10.2.0.50/32 dev lo; ip addr add fd02::50/128 dev lo`)
+	h.config["interfaces"] = "[eth0]"
+	h.config["services"] = `[{name: web, port: 80, addrs: [10.2.0.1, 10.2.0.50, "fd02::50"]}]`
+	const omitted = "interfaces omits"
+	h.startRouter()
+	h.awaitLine("status", "a, this host")
+	require.NotContains(t, h.mustCarom("doctor"), omitted, "keepalived has chosen another host")
+
+	h.shell("ip addr add 10.2.0.50/32 dev vrrp.51; ip addr add fd02::50/128 dev vrrp.51 nodad")
+	h.awaitLine("doctor", "vrrp.51", "10.2.0.50", "fd02::50", omitted)
+	h.mustCarom("doctor") // It is only a note.
+
+	h.config["interfaces"] = "[eth0, vrrp.51]"
+	h.follow("systemctl restart carom")
+	h.awaitLine("status", "a, this host")
+	require.NotContains(t, h.mustCarom("doctor"), omitted)
 }
