@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // direct is the default transport: it sends each report to all peers, and follows their names.
@@ -29,7 +30,7 @@ func openDirect(host reports.TransportConfig) (reports.Transport, error) {
 		to, name, err := resolve.ParsePeer(peer, host.Addr.Port())
 		switch {
 		case err != nil:
-			return nil, fmt.Errorf("loadinfo: Peers: %q: %w", peer, err)
+			return nil, setting.HideKeys(fmt.Errorf("loadinfo: Peers: %q: %w", peer, err))
 		case name != "":
 			d.names = append(d.names, name)
 		default:

@@ -22,7 +22,7 @@ func checkProgram(path string) error {
 	}
 	_, err := exec.LookPath(path)
 	if failed, ok := errors.AsType[*exec.Error](err); ok {
-		return fmt.Errorf("%w: name an executable program", failed.Err) // without the path, which the caller names
+		return fmt.Errorf("%w: name an executable program", withoutPath(failed.Err))
 	}
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -44,4 +45,16 @@ func TestIsName(t *testing.T) {
 	} {
 		require.Equal(t, want, IsName(name), name)
 	}
+}
+
+// A key of 32 digits is a valid name, so only its lookup fails.
+func TestAMisplacedKeyIsNotLogged(t *testing.T) {
+	const key = "00112233445566778899aabbccddeeff"
+	var log strings.Builder
+	c := Cache{Lookup: func(_ context.Context, _, name string) ([]netip.Addr, error) {
+		return nil, &net.DNSError{Name: name, Err: "no such host"}
+	}}
+	c.Refresh(t.Context(), "ip", []string{key}, slog.New(slog.NewTextHandler(&log, nil)))
+	require.Contains(t, log.String(), "no such host")
+	require.NotContains(t, log.String(), key)
 }
