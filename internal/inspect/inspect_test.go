@@ -9,11 +9,13 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/netip"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
@@ -126,5 +128,38 @@ func TestPanicsAreLogged(t *testing.T) {
 			require.Regexp(t, "^the inspection of this host has failed: panic: .*$", e.Text)
 			require.Contains(t, e.Output, "goroutine")
 		}
+	})
+}
+
+// A request can outlast its connection, so the limit on connections does not limit the requests.
+func TestVisitorsRequestsAreBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in := New("a", slog.New(slog.DiscardHandler), func() (Router, error) { return nil, errors.New("no privileges") })
+		release := make(chan struct{})
+		var running atomic.Int32
+		slow := http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			running.Add(1)
+			<-release
+		})
+		h := in.WebHandler(slow, slow, nil)
+		get := func(path, authorization string) *httptest.ResponseRecorder {
+			w := httptest.NewRecorder()
+			req := httptest.NewRequest("GET", "http://localhost"+path, nil)
+			req.Header.Set("Authorization", authorization)
+			h.ServeHTTP(w, req)
+			return w
+		}
+		for range 1000 {
+			go get("/metrics", "")
+		}
+		synctest.Wait()
+		assert.EqualValues(t, 2*MaxConns, running.Load())
+		assert.Equal(t, http.StatusTooManyRequests, get("/api/events", "").Code)
+		assert.Equal(t, http.StatusOK, get("/api/events", "Bearer "+in.Secret()).Code)
+		assert.Contains(t, get("/healthz", "").Body.String(), "no privileges")
+
+		close(release)
+		synctest.Wait()
+		require.Equal(t, http.StatusOK, get("/api/events", "").Code)
 	})
 }

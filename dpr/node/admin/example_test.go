@@ -20,7 +20,7 @@ func ExampleHandler() {
 		log.Fatal(err)
 	}
 	defer n.Close()
-	server := httptest.NewServer(admin.Handler(n)) // in a program: go http.ListenAndServe("127.0.0.1:6090", admin.Handler(n))
+	server := httptest.NewServer(admin.Handler(n)) // in a program: go admin.ListenAndServe("127.0.0.1:6090", n)
 	defer server.Close()
 
 	for _, path := range []string{"/metrics", "/healthz"} {

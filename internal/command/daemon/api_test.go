@@ -204,3 +204,28 @@ func TestNotify(t *testing.T) {
 		require.True(t, strings.HasPrefix(text, "WATCHDOG=1"))
 	}
 }
+
+// The reason for a refusal quotes the file, which visitors may not read.
+func TestWhyAReloadFailedNeedsTheSecret(t *testing.T) {
+	r := start(t, goodSettings)
+	r.write(edited(t, "weight: 100", "weight: EXAMPLE"))
+	require.ErrorContains(t, r.reload(), "EXAMPLE")
+	_, body := r.requestWith("GET", "/api/events", "Bearer "+secretOf(t, r.node))
+	require.Contains(t, body, "EXAMPLE")
+	_, body = r.request("GET", "/api/events")
+	require.Contains(t, body, "configuration not changed")
+	require.NotContains(t, body, "EXAMPLE")
+}
+
+func TestLongHeadersAreRefused(t *testing.T) {
+	r := start(t, goodSettings)
+	for cookieLen, want := range map[int]int{30 << 10: http.StatusOK, 40 << 10: http.StatusRequestHeaderFieldsTooLarge} {
+		req, err := http.NewRequest("GET", r.url+"/healthz", nil)
+		require.NoError(t, err)
+		req.Header.Set("Cookie", strings.Repeat("x", cookieLen))
+		res, err := http.DefaultClient.Do(req)
+		require.NoError(t, err)
+		res.Body.Close()
+		require.Equal(t, want, res.StatusCode)
+	}
+}
