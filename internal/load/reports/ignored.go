@@ -17,6 +17,9 @@ type IgnoredHost struct {
 	Reason error
 
 	lastSeen time.Time
+	// isAccepted says that a report with this address has been accepted since. The entry stays, so that a stranger who
+	// claims a member's address is not logged again after each of the member's reports.
+	isAccepted bool
 }
 
 const (
@@ -47,6 +50,14 @@ func (t *Table) storeIgnored(h IgnoredHost) (isNew bool) {
 	return !known
 }
 
+// markAccepted takes an address off the list that IgnoredHosts returns. The caller holds mu.
+func (t *Table) markAccepted(addr netip.Addr) {
+	if h, known := t.ignored[addr]; known {
+		h.isAccepted = true
+		t.ignored[addr] = h
+	}
+}
+
 func (t *Table) expireIgnored(now time.Time) {
 	maps.DeleteFunc(t.ignored, func(_ netip.Addr, h IgnoredHost) bool { return age(h.lastSeen, now) >= ignoredTTL })
 }
@@ -57,5 +68,6 @@ func (t *Table) IgnoredHosts(now time.Time) []IgnoredHost {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.expireIgnored(now)
-	return slices.SortedFunc(maps.Values(t.ignored), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
+	all := slices.SortedFunc(maps.Values(t.ignored), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
+	return slices.DeleteFunc(all, func(h IgnoredHost) bool { return h.isAccepted })
 }

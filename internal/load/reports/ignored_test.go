@@ -74,3 +74,40 @@ func TestIgnoredHostsAreBounded(t *testing.T) {
 	require.Equal(t, node(1).Addr(), b.IgnoredHosts(at(100 * time.Second))[0].Addr, "the first has joined")
 	require.Empty(t, b.IgnoredHosts(at(time.Hour)))
 }
+
+// A stranger claims a member's address, which each of the member's reports takes off the list again.
+func TestAMembersAddressIsLoggedOnce(t *testing.T) {
+	var log bytes.Buffer
+	table := NewTable(TableConfig{})
+	logger := slog.New(slog.NewTextHandler(&log, nil))
+	for i := range 50 {
+		now := at(time.Duration(i) * time.Second)
+		table.RecordIgnored(node(0).Addr(), ErrKey, now, logger)
+		require.Len(t, table.IgnoredHosts(now), 1)
+		require.NoError(t, table.Receive(reportOf("h0", 1, uint64(i+1), 0, 0), now))
+		require.Empty(t, table.IgnoredHosts(now))
+	}
+	require.Equal(t, 1, strings.Count(log.String(), "\n"))
+}
+
+// A stranger can send from any number of addresses, but each report is logged once.
+func TestSourcesDoNotMultiplyWarnings(t *testing.T) {
+	report := Report{ID: "h1", Incarnation: 1, Seq: 1, Node: node(2), Resources: UnknownResources}
+	for name, keys := range map[string]*Keyring{"forged, with a listed address": keyring(t, 99), "recorded, with this host's ID": oneKey} {
+		t.Run(name, func(t *testing.T) {
+			var log bytes.Buffer
+			table := NewTable(TableConfig{})
+			require.NoError(t, table.SetSelf(Self{ID: "h1", Node: node(1)}))
+			b, err := NewBroadcaster(BroadcasterConfig{
+				Table: table, Keys: oneKey, To: []netip.AddrPort{node(2)}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+			})
+			require.NoError(t, err)
+			from := netip.MustParseAddr("127.1.0.0")
+			for range 1000 {
+				from = from.Next()
+				b.handleDatagram(encode(t, report, keys), netip.AddrPortFrom(from, 1), time.Now().Add(time.Hour))
+			}
+			require.Equal(t, 1, strings.Count(log.String(), "report-refused"))
+		})
+	}
+}

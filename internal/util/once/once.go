@@ -3,6 +3,7 @@
 package once
 
 import (
+	"maps"
 	"sync"
 	"time"
 )
@@ -10,7 +11,7 @@ import (
 const (
 	// quietTime is how long an event must be absent before it counts as new again.
 	quietTime = time.Minute
-	// maxKinds limits the memory, since others determine how many kinds there are.
+	// maxKinds limits the memory and the log, since others determine how many kinds there are.
 	maxKinds = 256
 )
 
@@ -21,14 +22,20 @@ type Filter struct {
 	last map[string]time.Time
 }
 
-// IsNew records an event at now, and reports whether it had not happened for a minute.
+// IsNew records an event at now, and reports whether it had not happened for a minute. While 256 other events have
+// happened within the last minute, none is new.
 func (m *Filter) IsNew(what string, now time.Time) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	last, before := m.last[what]
-	wouldOverflow := !before && len(m.last) == maxKinds
-	if m.last == nil || wouldOverflow {
+	if m.last == nil {
 		m.last = make(map[string]time.Time)
+	}
+	last, before := m.last[what]
+	if !before && len(m.last) == maxKinds {
+		maps.DeleteFunc(m.last, func(_ string, at time.Time) bool { return now.Sub(at) >= quietTime })
+		if len(m.last) == maxKinds {
+			return false
+		}
 	}
 	m.last[what] = now
 	return !before || now.Sub(last) >= quietTime

@@ -1,6 +1,7 @@
 package once
 
 import (
+	"fmt"
 	"strconv"
 	"testing"
 	"time"
@@ -21,9 +22,21 @@ func TestIsNew(t *testing.T) {
 	require.Equal(t, 1, news)
 	require.True(t, m.IsNew("b", now))
 	require.True(t, m.IsNew("a", now.Add(quietTime)))
-	for i := range 10 * maxKinds {
-		require.True(t, m.IsNew(strconv.Itoa(i), now))
-		require.LessOrEqual(t, len(m.last), maxKinds)
+}
+
+func TestAFloodOfKindsIsBounded(t *testing.T) {
+	var m Filter
+	now := time.Unix(0, 0)
+	for minute := range 3 {
+		news := 0
+		for i := range 10 * maxKinds {
+			if m.IsNew(fmt.Sprint(minute, i), now) {
+				news++
+			}
+		}
+		require.Equal(t, maxKinds, news)
+		require.Len(t, m.last, maxKinds)
+		now = now.Add(quietTime)
 	}
 }
 
