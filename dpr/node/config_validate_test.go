@@ -219,3 +219,25 @@ func TestATUNImpliesUserSpace(t *testing.T) {
 	cfg.Datapath = BPF
 	require.ErrorContains(t, cfg.Validate(), "TUN is for the datapath in user space")
 }
+
+// An IPv4 address from a net.IP has 16 bytes, so package netip takes it for IPv6.
+func TestMappedAddresses(t *testing.T) {
+	cfg := smallConfig()
+	plain := cfg.Addr
+	cfg.Addr = netip.AddrFrom16(plain.As16())
+	filled, err := cfg.withValidDefaults()
+	require.NoError(t, err)
+	require.Equal(t, plain, filled.Addr)
+
+	cfg.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(cfg.Addr, 24)}
+	require.ErrorContains(t, cfg.Validate(), "AliasPrefixes[0]", "it would match no address")
+}
+
+func TestErrorsHideAMisplacedKey(t *testing.T) {
+	key := strings.Repeat("0123456789abcdef", 4)
+	cfg := smallConfig()
+	cfg.Peers = []string{key}
+	err := cfg.Validate()
+	require.ErrorContains(t, err, "Peers[0]")
+	require.NotContains(t, err.Error(), key)
+}
