@@ -25,6 +25,8 @@ func Open(string) (*Interface, error) { return nil, errUnsupported }
 
 func adopt(io.ReadWriteCloser) (*Interface, error) { return nil, errUnsupported }
 
+func checkPolled(io.ReadWriteCloser) error { return nil }
+
 func askKernel(io.ReadWriteCloser) (name string, flags uint16, err error) {
 	return "", 0, errUnsupported
 }
