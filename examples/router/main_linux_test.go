@@ -25,7 +25,22 @@ import (
 // childVariable makes this test's executable the program.
 const childVariable = "CAROM_ROUTER_CHILD"
 
+// stuckLogVariable gives the program a log that takes no more lines.
+const stuckLogVariable = "CAROM_ROUTER_STUCK_LOG"
+
+// blockStderr replaces the standard error by a full pipe.
+func blockStderr() {
+	ends := make([]int, 2)
+	must(0, unix.Pipe(ends))
+	size := must(unix.FcntlInt(uintptr(ends[1]), unix.F_GETPIPE_SZ, 0))
+	must(unix.Write(ends[1], make([]byte, size)))
+	must(0, unix.Dup3(ends[1], unix.Stderr, 0))
+}
+
 func TestMain(m *testing.M) {
+	if os.Getenv(stuckLogVariable) != "" {
+		blockStderr()
+	}
 	if os.Getenv(childVariable) != "" {
 		main()
 		return
@@ -125,9 +140,10 @@ func startServer(t *testing.T, h *lab.Host) (stop func()) {
 	return stop
 }
 
-func startRouter(t *testing.T, h *lab.Host) *lab.Process {
+func startRouter(t *testing.T, h *lab.Host, env ...string) *lab.Process {
 	cmd := exec.Command("/proc/self/exe", "10.0.0.1", h.Addr4().String(), h.Addr6().String())
 	cmd.Env = append(os.Environ(), childVariable+"=1", "CAROM_KEY=the key of a test's cluster")
+	cmd.Env = append(cmd.Env, env...)
 	log := logtest.New(t, h.Name())
 	router := h.SpawnForTest(t, cmd)
 	t.Cleanup(func() { fmt.Fprint(log, router.Output()) })
