@@ -77,7 +77,17 @@ type world struct {
 	cleanup func(func()) // the test's
 }
 
+// A sender is a router's Network.
+type sender interface {
+	dpr.Writer
+	io.Closer
+}
+
 func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
+	return newWorldWith(t, mode, func() (sender, error) { return raw.Open() })
+}
+
+func newWorldWith(t *testing.T, mode dpr.ForwardingMode, openSender func() (sender, error)) *world {
 	l := lab.NewForTest(t)
 	add := func(name string, n int) *lab.Host {
 		h, err := l.AddHost(name, netip.MustParsePrefix(fmt.Sprintf("10.0.0.%d/24", n)), netip.MustParsePrefix(fmt.Sprintf("fd00::%d/64", n)))
@@ -85,7 +95,9 @@ func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
 		require.NoError(t, h.SetSysctl("net.ipv4.conf.all.rp_filter", "1"))
 		return h
 	}
-	w := &world{client: add("client", 101), a: startHost(t, add("a", 1), mode), b: startHost(t, add("b", 2), mode), cleanup: t.Cleanup}
+	w := &world{client: add("client", 101), cleanup: t.Cleanup}
+	w.a = startHost(t, add("a", 1), mode, openSender)
+	w.b = startHost(t, add("b", 2), mode, openSender)
 	for _, self := range []*host{w.a, w.b} {
 		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host), Flags: lb.Draining}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
 		hosts[self.Name()[0]-'a'].Flags |= lb.Local
@@ -101,7 +113,7 @@ func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
 
 func addrsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
 
-func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
+func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode, openSender func() (sender, error)) *host {
 	h := &host{Host: at, services: []dpr.Service{
 		{Name: "web", Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
 		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
@@ -113,9 +125,9 @@ func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
 	h.stack, err = h.open()
 	require.NoError(t, err)
 	router := dpr.Router{Engine: h.engine, Stack: stalling{h.stack, &h.stalled, t.Context()}}
-	var network *raw.Socket
+	var network sender
 	require.NoError(t, h.Do(func() (err error) {
-		if network, err = raw.Open(); err == nil && mode != dpr.L2 {
+		if network, err = openSender(); err == nil && mode != dpr.L2 {
 			router.Tunnel, err = gue.Open(gue.Config{Addr: netip.AddrPortFrom(h.Addr4(), 0), Keys: []string{"the key of a test's cluster"}, GRO: true})
 		}
 		return err
