@@ -161,5 +161,13 @@ func TestVisitorsRequestsAreBounded(t *testing.T) {
 		close(release)
 		synctest.Wait()
 		require.Equal(t, http.StatusOK, get("/api/events", "").Code)
+
+		bloated := httptest.NewRequest("GET", "http://localhost/api/events", nil)
+		for i := range 101 {
+			bloated.Header.Set(fmt.Sprint("X-", i), "x")
+		}
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, bloated)
+		require.Equal(t, http.StatusRequestHeaderFieldsTooLarge, w.Code)
 	})
 }
