@@ -24,13 +24,14 @@ import (
 // second interface, eth1, and holds the other end of its cable.
 type tap struct {
 	*runner
-	fd          int
+	fd, sender  int // packet sockets; one does not see its own packets
 	eth1, cable netlink.Link
 }
 
 func newTap(t *testing.T, k *runner) *tap {
 	t.Helper()
 	p, nl := &tap{runner: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
+	p.sender = openLink(t, k.host, 0).fd
 	require.NoError(t, ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
 	for name, link := range map[string]*netlink.Link{"eth1": &p.eth1, "cable": &p.cable} {
 		var err error
