@@ -26,29 +26,39 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 	})
 }
 
+// Some network cards give each frame a priority tag, which names the VLAN 0.
+func TestPriorityTagsChangeNothing(t *testing.T) {
+	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
+		p := newTap(t, k)
+		for _, kind := range []uint32{customerTag, serviceTag} {
+			p.takeEveryPath(t, s, func(t *testing.T, frame []byte) { p.sendWhole(t, withTag(frame, kind|priority)) })
+		}
+	})
+}
+
+// withTag returns a frame with a tag behind its addresses.
+func withTag(frame []byte, tag uint32) []byte {
+	return slices.Concat(frame[:12], be.AppendUint32(nil, tag), frame[12:])
+}
+
 // The values of the ECN field (RFC 3168).
 const (
 	ecnCapable   = 2
 	ecnCongested = 3
 )
 
-// takeEveryPath sends a packet along each path of the program ingress, and requires that it arrives intact and without
-// a tag. send gives a frame to eth1.
+// takeEveryPath sends a packet along each path of the program ingress. Each must arrive intact, and none may leave
+// with a tag. send gives a frame to eth1.
 func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, frame []byte)) {
 	p.requireTunnel(t, s)
 	p.clearNAT(t)
 	p.forgetArrivals(t)
 	eth1 := p.eth1.Attrs().Index
-	var detach func() error
-	require.NoError(t, p.host.Do(func() (err error) {
-		detach, err = p.progs.attach(p.host.Netlink(), p.eth1, p.progs.objects.Ingress, ebpf.AttachTCXIngress)
-		return err
-	}))
-	defer detach()
+	defer p.attach(t, p.progs.objects.Ingress)()
 	goes := func(path, want string, in, out []byte) {
 		t.Helper()
 		t.Log(path) // A packet that is lost shows only as a timeout.
-		send(t, slices.Concat(p.eth1.Attrs().HardwareAddr, p.cable.Attrs().HardwareAddr, be.AppendUint16(nil, frameType(in)), in))
+		send(t, p.frameOf(in))
 		require.Equal(t, want, p.awaitDestination(t, out, want == "stack by eth0"), path)
 	}
 	own, peer := p.tunnelEnds(tunnelPeer)
@@ -100,6 +110,21 @@ func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, f
 			goes("relayed", "gate by eth0", tunnelled(reply), withTOS(afterHop(reply), ecn))
 		}
 	}
+}
+
+// attach runs a program on the frames that eth1 receives, until detach is called.
+func (p *tap) attach(t *testing.T, ingress *ebpf.Program) (detach func() error) {
+	t.Helper()
+	require.NoError(t, p.host.Do(func() (err error) {
+		detach, err = p.progs.attach(p.host.Netlink(), p.eth1, ingress, ebpf.AttachTCXIngress)
+		return err
+	}))
+	return detach
+}
+
+// frameOf returns a packet in a frame for eth1.
+func (p *tap) frameOf(packet []byte) []byte {
+	return slices.Concat(p.eth1.Attrs().HardwareAddr, p.cable.Attrs().HardwareAddr, be.AppendUint16(nil, frameType(packet)), packet)
 }
 
 // forgetArrivals makes replies leave by their service's interface.

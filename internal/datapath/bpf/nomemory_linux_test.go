@@ -75,9 +75,21 @@ func TestKernelHelpersFail(t *testing.T) {
 		forget()
 
 		p = k.withFailingHelpers(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)
-		sendTagged(t, k, s, p.Ingress, priorityTag, nil)
+		requireTagStaysHere(t, k, s, p.Ingress)
 		k.clearNAT(t)
 		k.check(t, p.Ingress, []packetCase{{"for a peer", dprtest.UDP(s.client, withPort(at, 1000), data), "drop, no entry, table full", nil}})
 		require.Zero(t, k.progs.nat.size()+k.Sockets("game").Live.Load())
 	}
+}
+
+// requireTagStaysHere sends a packet for a peer with a priority tag, and then without. The first to leave must have none.
+func requireTagStaysHere(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program) {
+	p := newTap(t, k)
+	defer p.attach(t, ingress)()
+	defer k.install(t, s, l2Peer)()
+	p.addNeighbour(t, int(k.nic), s.peer[dpr.L2].Addr(), "near")
+	segment := dprtest.TCP(s.client, s.own, data)
+	p.sendWhole(t, withTag(p.frameOf(segment), customerTag|priority))
+	p.sendWhole(t, p.frameOf(segment))
+	require.Equal(t, "near by eth0", p.awaitDestination(t, afterHop(segment), false))
 }

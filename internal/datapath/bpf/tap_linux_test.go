@@ -6,17 +6,14 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
-	"slices"
 	"testing"
 	"time"
 
-	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
@@ -73,10 +70,10 @@ func (p *tap) awaitDestination(t *testing.T, packet []byte, enters bool) string 
 		name, leaves := link.Attrs().Name, at.Pkttype == unix.PACKET_OUTGOING
 		switch {
 		case name == "cable", !leaves && (!enters || name == p.tun.Name):
-		case binary.NativeEndian.Uint32(aux[unix.CmsgLen(0):])&unix.TP_STATUS_VLAN_VALID != 0:
-			return "tagged"
 		case !leaves:
 			return "stack by " + name
+		case binary.NativeEndian.Uint32(aux[unix.CmsgLen(0):])&unix.TP_STATUS_VLAN_VALID != 0:
+			return "tagged"
 		case name == p.tun.Name:
 			return "engine"
 		default:
@@ -135,39 +132,4 @@ func (k *runner) setIngress(t *testing.T, by func(netip.Addr) (int, bool)) (undo
 	k.progs.ingressOf = by
 	require.NoError(t, k.progs.putServices(maps.Clone(k.progs.services)))
 	return func() { k.setIngress(t, was) }
-}
-
-// A priority tag is removed from all packets that go to a peer or to the engine.
-func priorityTags(t *testing.T, k *runner, s testAddrs) {
-	sendTagged(t, k, s, k.progs.objects.Ingress, priorityTag)
-}
-
-var priorityTag = be.AppendUint32(nil, customerTag|priority)
-
-// sendTagged sends such packets to a program, once with each tag. The first to come out must have none.
-func sendTagged(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program, tags ...[]byte) {
-	p, family := newTap(t, k), map[bool]string{true: "four", false: "six"}[s.own.Addr().Is4()]
-	var detach func() error
-	require.NoError(t, k.host.Do(func() (err error) {
-		detach, err = k.progs.attach(k.host.Netlink(), p.eth1, ingress, ebpf.AttachTCXIngress)
-		return err
-	}))
-	defer detach()
-	defer k.setIngress(t, func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })()
-	sender := openLink(t, k.host, 0) // a socket does not see its own packets
-	goes := func(want string, in, out []byte) {
-		t.Helper()
-		for _, tag := range tags {
-			frame := slices.Concat(p.eth1.Attrs().HardwareAddr, p.cable.Attrs().HardwareAddr, tag, be.AppendUint16(nil, frameType(in)), in)
-			require.NoError(t, unix.Sendto(sender.fd, frame, 0, &unix.SockaddrLinklayer{Ifindex: p.cable.Attrs().Index}))
-		}
-		require.Equal(t, want, p.awaitDestination(t, out, false), dprtest.Describe(in))
-	}
-	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, datapath.FirstProbePort), probeReply)} {
-		goes("engine", b, b)
-	}
-	defer k.install(t, s, l2Peer)()
-	p.addNeighbour(t, int(k.nic), s.peer[dpr.L2].Addr(), family)
-	segment := dprtest.TCP(s.client, s.own, data)
-	goes(family+" by eth0", segment, afterHop(segment))
 }
