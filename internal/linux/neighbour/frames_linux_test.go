@@ -113,21 +113,26 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 
 func TestFilterOfNeighbourDiscovery(t *testing.T) {
 	for name, tt := range map[string]struct {
-		tagged, protocol uint32
-		next, hops, kind byte
-		accepted         bool
+		tagged, tag, protocol uint32
+		next, hops, kind      byte
+		accepted              bool
 	}{
-		"solicitation":  {0, unix.ETH_P_IPV6, 58, 255, 135, true},
-		"advertisement": {0, unix.ETH_P_IPV6, 58, 255, 136, true},
-		"another VLAN":  {1, unix.ETH_P_IPV6, 58, 255, 135, false},
-		"IPv4":          {0, unix.ETH_P_IP, 58, 255, 135, false},
-		"UDP":           {0, unix.ETH_P_IPV6, 17, 255, 135, false},
-		"forwarded":     {0, unix.ETH_P_IPV6, 58, 254, 135, false},
-		"redirect":      {0, unix.ETH_P_IPV6, 58, 255, 137, false},
+		"solicitation":   {0, 0, unix.ETH_P_IPV6, 58, 255, 135, true},
+		"advertisement":  {0, 0, unix.ETH_P_IPV6, 58, 255, 136, true},
+		"another VLAN":   {1, 7, unix.ETH_P_IPV6, 58, 255, 135, false},
+		"a priority tag": {1, 5 << 13, unix.ETH_P_IPV6, 58, 255, 135, true},
+		"a removed tag":  {0, 7, unix.ETH_P_IPV6, 58, 255, 135, true},
+		"IPv4":           {0, 0, unix.ETH_P_IP, 58, 255, 135, false},
+		"UDP":            {0, 0, unix.ETH_P_IPV6, 17, 255, 135, false},
+		"forwarded":      {0, 0, unix.ETH_P_IPV6, 58, 254, 135, false},
+		"redirect":       {0, 0, unix.ETH_P_IPV6, 58, 255, 137, false},
 	} {
 		program := append(slices.Clone(neighbourDiscovery), bpf.RetConstant{Val: maxFrame})
-		for extension, value := range map[bpf.Extension]uint32{bpf.ExtVLANTagPresent: tt.tagged, bpf.ExtProto: tt.protocol} { // only the kernel has these
-			program[slices.Index(program, bpf.Instruction(bpf.LoadExtension{Num: extension}))] = bpf.LoadConstant{Val: value}
+		extensions := map[bpf.Extension]uint32{bpf.ExtVLANTagPresent: tt.tagged, bpf.ExtVLANTag: tt.tag, bpf.ExtProto: tt.protocol}
+		for i, instruction := range program {
+			if load, ok := instruction.(bpf.LoadExtension); ok { // only the kernel has these
+				program[i] = bpf.LoadConstant{Val: extensions[load.Num]}
+			}
 		}
 		vm, err := bpf.NewVM(program)
 		require.NoError(t, err)

@@ -13,11 +13,16 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
+// vlanMask selects the VLAN in a tag. A priority tag has the VLAN 0, and its frame belongs to the interface itself.
+const vlanMask = 0x0fff
+
 // neighbourDiscovery accepts solicitations and advertisements that no router has forwarded.
 // It sees packets of all protocols, and packets of other VLANs.
 var neighbourDiscovery = []bpf.Instruction{
 	bpf.LoadExtension{Num: bpf.ExtVLANTagPresent},
-	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: 0, SkipTrue: 7},
+	bpf.JumpIf{Cond: bpf.JumpEqual, Val: 0, SkipTrue: 2}, // older kernels keep the value of a tag that they have removed
+	bpf.LoadExtension{Num: bpf.ExtVLANTag},
+	bpf.JumpIf{Cond: bpf.JumpBitsSet, Val: vlanMask, SkipTrue: 7},
 	bpf.LoadExtension{Num: bpf.ExtProto},
 	bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.ETH_P_IPV6, SkipTrue: 5},
 	bpf.LoadAbsolute{Off: 6, Size: 2}, // next header and hop limit
