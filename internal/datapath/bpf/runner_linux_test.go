@@ -1,6 +1,7 @@
 package bpf
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"net"
@@ -31,10 +32,12 @@ type runner struct {
 	nic  uint32
 	tun  *tun.Interface
 
-	gsoSize uint32 // if it is not 0, packets are GSO packets with segments of this size
-	mark    uint32 // of the packets
-	flags   uint32 // of the test run
-	forged  uint16 // the last port of a flood
+	etherType uint16 // of the frames; if it is 0, it follows from each packet's version
+	linear    uint32 // if it is not 0, only so many bytes of a frame are in the linear part; see canRunPages
+	gsoSize   uint32 // if it is not 0, packets are GSO packets with segments of this size
+	mark      uint32 // of the packets
+	flags     uint32 // of the test run
+	forged    uint16 // the last port of a flood
 }
 
 // The peers of a runner, named after their forwarding modes.
@@ -128,8 +131,10 @@ const (
 // verdict in words, including what was counted, and the resulting packet.
 func (k *runner) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict string, out []byte) {
 	t.Helper()
-	binary.BigEndian.PutUint16(k.head[12:], frameType(packet))
-	before, skb := k.counts(t), &[64]uint32{2: k.mark, 10: k.nic, 44: k.gsoSize} // struct __sk_buff
+	binary.BigEndian.PutUint16(k.head[12:], cmp.Or(k.etherType, frameType(packet)))
+	before := k.counts(t)
+	linear := min(k.linear, uint32(len(k.head)+len(packet)))
+	skb := &[64]uint32{2: k.mark, 10: k.nic, 20: linear, 44: k.gsoSize} // struct __sk_buff
 	opts := ebpf.RunOptions{
 		Data: append(k.head[:14:14], packet...), DataOut: make([]byte, len(packet)+256), Context: skb, ContextOut: skb, Flags: k.flags,
 	}
@@ -152,6 +157,9 @@ func (k *runner) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 	}
 	return strings.Join(words, ", "), k.hidePort(opts.DataOut[14:])
 }
+
+// canRunPages reports whether a test run can leave a part of a frame in a page.
+var canRunPages = skip.HasLinux(6, 19)
 
 // clearNAT removes all NAT entries, and what is known about fragments.
 func (k *runner) clearNAT(t *testing.T) {
