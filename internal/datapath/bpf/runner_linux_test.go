@@ -162,7 +162,7 @@ func (k *runner) run(t testing.TB, p *ebpf.Program, packet []byte) (verdict stri
 var canRunPages = skip.HasLinux(6, 19)
 
 // clearNAT removes all NAT entries, and what is known about fragments.
-func (k *runner) clearNAT(t *testing.T) {
+func (k *runner) clearNAT(t testing.TB) {
 	t.Helper()
 	for inner, e := range k.progs.nat.all(new(error)) {
 		require.NoError(t, k.progs.nat.remove(inner, e))
