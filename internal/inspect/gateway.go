@@ -14,12 +14,12 @@ import (
 var gatewayRPC = procedure[struct{}, bool]{path: "/gateway", respond: (*run).pingGateway}
 
 func (r *run) pingGateway(ctx context.Context, _ struct{}) (answers bool, _ error) {
-	return !r.node.IsIsolated(ctx), nil
+	return !r.source.IsIsolated(ctx), nil
 }
 
 // statusWithGateway returns this host's status, whose NoStandby also covers the survivor's gateway.
 func (r *run) statusWithGateway(ctx context.Context) status.Status {
-	s := r.node.Status()
+	s := r.source.Status()
 	if s.Survivor == "" {
 		return s
 	}

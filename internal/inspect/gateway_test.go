@@ -18,7 +18,7 @@ import (
 
 // A pairedRouter is one of two idle hosts, a and b, which would take each other over.
 type pairedRouter struct {
-	Router
+	Source
 	id, peer   string
 	isolated   string // the host whose gateway does not answer
 	peerIsMute bool
@@ -52,7 +52,7 @@ func (p pairedRouter) Call(ctx context.Context, _, _ string, _, response any) er
 }
 
 func (p pairedRouter) inspector() *Inspector {
-	return New(p.id, slog.New(slog.DiscardHandler), func() (Router, error) { return p, nil })
+	return New(p.id, slog.New(slog.DiscardHandler), func() (Source, error) { return p, nil })
 }
 
 func TestPairNeedsTheGatewayOfTheSurvivor(t *testing.T) {

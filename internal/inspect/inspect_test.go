@@ -106,7 +106,7 @@ func TestAddressBesideVRRP(t *testing.T) {
 }
 
 // A brokenRouter panics in all methods but Members.
-type brokenRouter struct{ Router }
+type brokenRouter struct{ Source }
 
 func (brokenRouter) Members() []reports.Member {
 	return []reports.Member{{ID: "b", State: reports.Up, Node: netip.MustParseAddrPort("192.0.2.2:6080")}}
@@ -115,7 +115,7 @@ func (brokenRouter) Members() []reports.Member {
 // A panic ends neither the program nor the inspector. Visitors see that it has happened, but not its stack.
 func TestPanicsAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		in := New("a", slog.New(slog.DiscardHandler), func() (Router, error) { return brokenRouter{}, nil })
+		in := New("a", slog.New(slog.DiscardHandler), func() (Source, error) { return brokenRouter{}, nil })
 		for _, h := range []http.Handler{in.SocketHandler(), in.WebHandler(http.NotFoundHandler(), http.NotFoundHandler(), nil)} {
 			h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "http://localhost/api/history", nil))
 		}
@@ -134,7 +134,7 @@ func TestPanicsAreLogged(t *testing.T) {
 // A request can outlast its connection, so the limit on connections does not limit the requests.
 func TestVisitorsRequestsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		in := New("a", slog.New(slog.DiscardHandler), func() (Router, error) { return nil, errors.New("no privileges") })
+		in := New("a", slog.New(slog.DiscardHandler), func() (Source, error) { return nil, errors.New("no privileges") })
 		release := make(chan struct{})
 		var running atomic.Int32
 		slow := http.HandlerFunc(func(http.ResponseWriter, *http.Request) {

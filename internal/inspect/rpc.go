@@ -55,7 +55,7 @@ func (q procedure[Q, A]) call(ctx context.Context, r *run, host string, request 
 	if isAnonymous(ctx) {
 		return q.callShared(ctx, r, host)
 	}
-	err = r.node.Call(ctx, host, q.path, request, &a)
+	err = r.source.Call(ctx, host, q.path, request, &a)
 	return a, explainCallError(host, err)
 }
 
@@ -138,7 +138,7 @@ func (q procedure[Q, A]) callAll(ctx context.Context, r *run, request Q) map[str
 	var calling panics.Group
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
-	for _, m := range r.node.Members() {
+	for _, m := range r.source.Members() {
 		isCallable := m.Local || m.Node.IsValid()
 		if m.State == reports.Down || !isCallable {
 			continue

@@ -16,24 +16,24 @@ const watchdogInterval = 2 * time.Second
 
 // notifySystemd reports the state of this host to systemd until ctx is done, if systemd has started this program. If
 // the node hangs, so does notifySystemd, and the watchdog (WatchdogSec) restarts the router.
-func (r *router) notifySystemd(ctx context.Context) {
+func (p *process) notifySystemd(ctx context.Context) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return
 	}
-	r.notify(systemd.SdNotifyReady)
-	defer r.notify(systemd.SdNotifyStopping)
+	p.notify(systemd.SdNotifyReady)
+	defer p.notify(systemd.SdNotifyStopping)
 	for more := true; more; more = cadence.Sleep(ctx, watchdogInterval) {
-		health, err := r.inspector.Health()
+		health, err := p.inspector.Health()
 		text := health.String()
 		if err != nil {
 			text = err.Error()
 		}
-		r.notify(systemd.SdNotifyWatchdog, "STATUS="+strings.ReplaceAll(text, "\n", "; "))
+		p.notify(systemd.SdNotifyWatchdog, "STATUS="+strings.ReplaceAll(text, "\n", "; "))
 	}
 }
 
-func (r *router) notify(what ...string) {
+func (p *process) notify(what ...string) {
 	if _, err := systemd.SdNotify(false, strings.Join(what, "\n")); err != nil {
-		r.log.Debug("cannot notify systemd", "err", err)
+		p.log.Debug("cannot notify systemd", "err", err)
 	}
 }

@@ -16,14 +16,14 @@ import (
 
 // A fixedRouter has only a status.
 type fixedRouter struct {
-	inspect.Router
+	inspect.Source
 	status status.Status
 }
 
 func (r fixedRouter) Status() status.Status { return r.status }
 
-func scrape(router inspect.Router, alone error) string {
-	in := inspect.New("a", slog.New(slog.DiscardHandler), func() (inspect.Router, error) { return router, alone })
+func scrape(router inspect.Source, alone error) string {
+	in := inspect.New("a", slog.New(slog.DiscardHandler), func() (inspect.Source, error) { return router, alone })
 	w := httptest.NewRecorder()
 	Handler(NewRegistry(in)).ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
 	return w.Body.String()
