@@ -9,10 +9,19 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
+// These subjects begin the names of the figures. The package's comment explains them.
+const (
+	maximumLoad       = "maximum load"
+	consistentHashing = "consistent hashing"
+	queueingTheory    = "queueing theory"
+	centralBalancer   = "one balancer"
+	everyHostBalances = "all hosts balance"
+)
+
 // A queueTable has mean response times by report period and method, in lifetimes. A cell is
 // "mean", "mean[99th percentile]" or "mean/share redirected".
 type queueTable struct {
-	source  string
+	subject string
 	hosts   int
 	load    float64
 	note    string
@@ -34,7 +43,7 @@ var thresholds = []string{"θ=0", "θ=1", "θ=2", "θ=3", "θ=5"}
 // queueTables are from an independent simulation. Values that do not depend on the period
 // appear only once.
 var queueTables = []queueTable{
-	{source: "§6.3", hosts: 100, load: 0.9, columns: reportsOnly, rows: []queueRow{
+	{subject: centralBalancer, hosts: 100, load: 0.9, columns: reportsOnly, rows: []queueRow{
 		{0, "", "10.05[46] 2.64[8.9] 2.06[7.5] 1.066[4.9] - - -"},
 		{0.1, "", "- 2.68 2.12 1.56 1.49 1.48 1.19"},
 		{0.5, "", "- 2.81 2.34 2.83 2.11 2.04 1.59"},
@@ -43,26 +52,26 @@ var queueTables = []queueTable{
 		{10, "", "- 5.11[17] 6.30[23] 23.5[91] 4.93[16] 4.47[15] 3.06[11]"},
 		{50, "", "- 12.5 21.1 - 7.43 6.62 4.10"},
 	}},
-	{source: "§6.3", hosts: 100, load: 0.9, note: " individual", edit: individual,
+	{subject: centralBalancer, hosts: 100, load: 0.9, note: " individual", edit: individual,
 		columns: []string{"d=2", "d=3", "shortest"}, rows: []queueRow{
 			{1, "", "2.97 2.59 3.98"},
 			{5, "", "4.01 4.34 11.7"},
 			{10, "", "5.11 6.30 21.9"},
 			{20, "", "- - 43.6"},
 		}},
-	{source: "§6.3", hosts: 100, load: 0.9, note: " continuous", edit: continuous,
+	{subject: centralBalancer, hosts: 100, load: 0.9, note: " continuous", edit: continuous,
 		columns: []string{"d=2", "d=3", "shortest"}, rows: []queueRow{
 			{1, "", "3.24 2.99 5.91"},
 			{5, "", "4.94 5.68 24.3"},
 			{10, "", "6.74 8.74 -"},
 		}},
-	{source: "§6.3", hosts: 100, load: 0.5, columns: reportsOnly[:6], rows: []queueRow{
+	{subject: centralBalancer, hosts: 100, load: 0.5, columns: reportsOnly[:6], rows: []queueRow{
 		{1, "", "2.00 1.44 1.38 1.38 1.38 -"},
 		{5, "", "- 1.81 1.94 2.10 1.77 1.72"},
 		{10, "", "- 2.07 2.35 2.64 1.89 1.84"},
 		{20, "", "- 2.39 2.91 3.45 1.97 1.92"},
 	}},
-	{source: "§6.3", hosts: 10, load: 0.9, columns: reportsOnly[:6], rows: []queueRow{
+	{subject: centralBalancer, hosts: 10, load: 0.9, columns: reportsOnly[:6], rows: []queueRow{
 		{0, "", "10.07 2.99 2.45 1.92 - -"},
 		{1, "", "- 3.32 3.00 4.14 2.91 2.82"},
 		{5, "", "- 4.41 4.91 14.0 4.30 4.02"},
@@ -70,7 +79,7 @@ var queueTables = []queueTable{
 		{20, "", "- 7.91 11.6 49.8 6.18 5.59"},
 		{50, "", "- 14.1 24.5 124 7.54 6.80"},
 	}},
-	{source: "§6.4", hosts: 10, load: 0.9, columns: dispatchers, rows: []queueRow{
+	{subject: everyHostBalances, hosts: 10, load: 0.9, columns: dispatchers, rows: []queueRow{
 		{0.1, "", "10.07 2.04/0.71 2.04/0.70 2.99 -"},
 		{0.5, "", "- 2.64 2.46 3.07 -"},
 		{1, "", "- 3.43/0.84 2.92 3.15 2.78"},
@@ -78,14 +87,14 @@ var queueTables = []queueTable{
 		{10, "", "- 18.6/0.88 5.54 3.84 3.91"},
 		{50, "", "- 84.7 5.37 4.60 -"},
 	}},
-	{source: "§6.4", hosts: 100, load: 0.9, columns: dispatchers, rows: []queueRow{
+	{subject: everyHostBalances, hosts: 100, load: 0.9, columns: dispatchers, rows: []queueRow{
 		{0.1, "", "10.05 1.50 1.49 2.67 2.11"},
 		{0.5, "", "- 2.59 2.61 2.75 2.24"},
 		{1, "", "- 3.75 3.70 2.82 2.38"},
 		{5, "", "- 13.2/0.90 13.2/0.90 3.24 3.19"},
 		{10, "", "- 26.7/0.90 27.6/0.90 3.57 3.95"},
 	}},
-	{source: "§6.4", hosts: 10, load: 0.9, columns: thresholds, rows: []queueRow{
+	{subject: everyHostBalances, hosts: 10, load: 0.9, columns: thresholds, rows: []queueRow{
 		{1, "low", "3.44/0.84 3.00/0.58 2.97/0.36 3.19/0.23 3.86/0.12"},
 		{1, "low+inc", "2.92/0.79 2.75/0.52 2.88/0.31 3.20/0.20 3.88/0.11"},
 		{5, "low", "10.2/0.88 7.80/0.74 5.87/0.57 4.74/0.41 4.39/0.19"},
@@ -109,30 +118,30 @@ func continuous(sc *sim.Scenario) {
 // queueFigures are the figures that are not the mean of one scenario.
 func queueFigures() []check {
 	return []check{
-		derivedCheck{expected{"figure 14", []value{
-			{"supermarket d=2 λ=0.5", 1.266, 0.025, 0},
-			{"supermarket d=2 λ=0.9", 2.614, 0.025, 0},
-			{"supermarket d=2 λ=0.95", 3.383, 0.035, 0},
+		derivedCheck{expected{queueingTheory, []value{
+			{"supermarket d=2 λ=0.5: mean response time", 1.266, 0.025, 0},
+			{"supermarket d=2 λ=0.9: mean response time", 2.614, 0.025, 0},
+			{"supermarket d=2 λ=0.95: mean response time", 3.383, 0.035, 0},
 		}}, supermarkets(0.5, 0.9, 0.95)},
-		derivedCheck{expected{"figure 15", []value{
+		derivedCheck{expected{queueingTheory, []value{
 			{"supermarket d=2 λ=0.9, share with ≥1 jobs", 0.900, 0, 0.01},
 			{"supermarket d=2 λ=0.9, share with ≥2 jobs", 0.729, 0, 0.01},
 			{"supermarket d=2 λ=0.9, share with ≥3 jobs", 0.478, 0, 0.015},
 			{"supermarket d=2 λ=0.9, share with ≥4 jobs", 0.206, 0, 0.015},
 		}}, tail()},
-		derivedCheck{expected{"figure 16", []value{{"random λ=0.9", 10.0, 0, 0.2}}}, randomSplit()},
-		derivedCheck{expected{"figure 25", []value{
-			{"p2 redirected n=10 T=1", 0.415, 0, 0.03},
-			{"p2 redirected n=100 T=10", 0.415, 0, 0.03},
+		derivedCheck{expected{queueingTheory, []value{{"random λ=0.9: mean response time", 10.0, 0, 0.2}}}, randomSplit()},
+		derivedCheck{expected{everyHostBalances, []value{
+			{"n=10 T=1 p2: share redirected", 0.415, 0, 0.03},
+			{"n=100 T=10 p2: share redirected", 0.415, 0, 0.03},
 		}}, redirects()},
-		derivedCheck{expected{"figure 56", []value{{"p2 / d=2 on the table, n=100 T=10", 3.57 / 5.11, 0.04, 0}}}, ownCount()},
+		derivedCheck{expected{everyHostBalances, []value{{"n=100 T=10 p2: response time relative to d=2", 3.57 / 5.11, 0.04, 0}}}, ownCount()},
 	}
 }
 
 // A jobTable has distributions of the maximum load of unit jobs: for each number of
 // choices, the shares of trials in percent, by load.
 type jobTable struct {
-	source, what string
+	what         string
 	policy       func() lb.Policy
 	hosts, conns int
 	moving       bool
@@ -176,42 +185,42 @@ var jobTables = slices.Concat(
 	leftJobs(1<<12, 1000, 1000, "3:100", "2:96.0 3:4.0", "2:100"),
 	leftJobs(1<<16, 100, 200, "3:100", "2:41.0 3:59.0", "2:100"),
 	[]jobTable{
-		meanJob("figure 9", "uniform", 1<<16, 1<<16, 400, uniform(1), 7.56, 0.1),
-		meanJob("figure 9", "uniform d=2", 1<<16, 1<<16, 400, uniform(2), 3.35, 0.1),
-		meanJob("figure 9", "uniform d=3", 1<<16, 1<<16, 400, uniform(3), 3.00, 0.1),
-		meanJob("figure 9", "uniform d=4", 1<<16, 1<<16, 400, uniform(4), 2.81, 0.1),
-		meanJob("figure 10", "ring", 1<<12, 1<<12, 1000, ring(1, 1, policies.ToAny), 12.4, 0.2),
-		meanJob("figure 10", "ring d=2", 1<<12, 1<<12, 600, ring(2, 1, policies.ToAny), 4.12, 0.05),
-		meanJob("figure 10", "ring d=3", 1<<12, 1<<12, 600, ring(3, 1, policies.ToAny), 3.10, 0.05),
-		meanJob("figure 10", "ring d=4", 1<<12, 1<<12, 600, ring(4, 1, policies.ToAny), 3.00, 0.05),
-		meanJob("figure 12", "uniform", 10, 1000, 2000, uniform(1), 115.6, 0.5),
-		meanJob("figure 12", "uniform d=2", 10, 1000, 2000, uniform(2), 101.2, 0.5),
-		meanJob("figure 12", "uniform d=3", 10, 1000, 2000, uniform(3), 101.0, 0.5),
-		meanJob("§2.2", "ring, 8 points", 1<<8, 1<<8, 1000, ring(1, 8, policies.ToAny), 5.29, 0.15),
-		meanJob("§2.2", "ring, 12 points", 1<<12, 1<<12, 200, ring(1, 12, policies.ToAny), 6.70, 0.25),
-		meanJob("§2.2", "ring, 16 points", 1<<16, 1<<16, 8, ring(1, 16, policies.ToAny), 8.2, 1),
-		meanJob("§2.2", "uniform", 4096, 16*4096, 200, uniform(1), 32.1, 0.5),
-		meanJob("§2.2", "uniform d=2", 4096, 16*4096, 100, uniform(2), 18.2, 0.2),
-		meanJob("§2.2", "uniform d=3", 4096, 16*4096, 50, uniform(3), 17.9, 0.2),
-		meanJob("§2.2", "ring", 4096, 16*4096, 200, ring(1, 1, policies.ToAny), 145, 8),
-		meanJob("§2.2", "ring d=2", 4096, 16*4096, 100, ring(2, 1, policies.ToAny), 28.5, 1.2),
-		meanJob("§2.2", "ring d=3", 4096, 16*4096, 50, ring(3, 1, policies.ToAny), 23.0, 0.5),
-		meanJob("§2.2", "ring", 10, 1000, 2000, ring(1, 1, policies.ToAny), 295, 12),
-		meanJob("§2.2", "ring d=2", 10, 1000, 2000, ring(2, 1, policies.ToAny), 156, 7),
-		meanJob("§2.2", "ring d=3", 10, 1000, 2000, ring(3, 1, policies.ToAny), 128, 4),
-		meanJob("§2.2", "ring, 100 points", 10, 1000, 1000, ring(1, 100, policies.ToAny), 122.6, 2),
+		meanJob("uniform", 1<<16, 1<<16, 400, uniform(1), 7.56, 0.1),
+		meanJob("uniform d=2", 1<<16, 1<<16, 400, uniform(2), 3.35, 0.1),
+		meanJob("uniform d=3", 1<<16, 1<<16, 400, uniform(3), 3.00, 0.1),
+		meanJob("uniform d=4", 1<<16, 1<<16, 400, uniform(4), 2.81, 0.1),
+		meanJob("ring", 1<<12, 1<<12, 1000, ring(1, 1, policies.ToAny), 12.4, 0.2),
+		meanJob("ring d=2", 1<<12, 1<<12, 600, ring(2, 1, policies.ToAny), 4.12, 0.05),
+		meanJob("ring d=3", 1<<12, 1<<12, 600, ring(3, 1, policies.ToAny), 3.10, 0.05),
+		meanJob("ring d=4", 1<<12, 1<<12, 600, ring(4, 1, policies.ToAny), 3.00, 0.05),
+		meanJob("uniform", 10, 1000, 2000, uniform(1), 115.6, 0.5),
+		meanJob("uniform d=2", 10, 1000, 2000, uniform(2), 101.2, 0.5),
+		meanJob("uniform d=3", 10, 1000, 2000, uniform(3), 101.0, 0.5),
+		meanJob("ring, 8 points", 1<<8, 1<<8, 1000, ring(1, 8, policies.ToAny), 5.29, 0.15),
+		meanJob("ring, 12 points", 1<<12, 1<<12, 200, ring(1, 12, policies.ToAny), 6.70, 0.25),
+		meanJob("ring, 16 points", 1<<16, 1<<16, 8, ring(1, 16, policies.ToAny), 8.2, 1),
+		meanJob("uniform", 4096, 16*4096, 200, uniform(1), 32.1, 0.5),
+		meanJob("uniform d=2", 4096, 16*4096, 100, uniform(2), 18.2, 0.2),
+		meanJob("uniform d=3", 4096, 16*4096, 50, uniform(3), 17.9, 0.2),
+		meanJob("ring", 4096, 16*4096, 200, ring(1, 1, policies.ToAny), 145, 8),
+		meanJob("ring d=2", 4096, 16*4096, 100, ring(2, 1, policies.ToAny), 28.5, 1.2),
+		meanJob("ring d=3", 4096, 16*4096, 50, ring(3, 1, policies.ToAny), 23.0, 0.5),
+		meanJob("ring", 10, 1000, 2000, ring(1, 1, policies.ToAny), 295, 12),
+		meanJob("ring d=2", 10, 1000, 2000, ring(2, 1, policies.ToAny), 156, 7),
+		meanJob("ring d=3", 10, 1000, 2000, ring(3, 1, policies.ToAny), 128, 4),
+		meanJob("ring, 100 points", 10, 1000, 1000, ring(1, 100, policies.ToAny), 122.6, 2),
 	},
 )
 
 // hashFigures are about the places of hosts, and about keys that move when hosts leave.
 func hashFigures() []check {
 	return []check{
-		hashCheck{expected{"figure 13", []value{
+		hashCheck{expected{consistentHashing, []value{
 			{"longest arc × n, n=2^8", 6.12, 0, 0.4},
 			{"longest arc × n, n=2^12", 8.90, 0, 0.6},
 			{"longest arc × n, n=2^16", 11.67, 0, 1.8},
 		}}, longestArcs},
-		hashCheck{expected{"figure 36", []value{
+		hashCheck{expected{consistentHashing, []value{
 			{"Maglev M=65537, n=100, 1 goes: moved", 0.0155, 0.15, 0},
 			{"Maglev M=65537, n=100, 1 goes: needlessly", 0.0055, 0.15, 0},
 			{"Maglev M=65537, n=1000, 10 go: moved", 0.034, 0.15, 0},

@@ -1,6 +1,33 @@
-// Package figures checks the simulator, and with it the policies, against figures from
-// other sources: the literature, formulas, and an independent program. The expected figures
-// are in separate tables and are only compared with the results.
+// Package figures checks the simulator, and with it the policies, against expected values that this module has not
+// produced. They are in expected.go, and are only compared with the results. "simulate -check" runs the check.
+//
+// # Subjects
+//
+// Each figure's name begins with its subject:
+//
+//   - "maximum load" is the number of connections at the fullest host, after m connections that never end were placed on n
+//     hosts with d choices each. The hosts are drawn uniformly, or own the regions of a ring or a torus (Byers,
+//     Considine and Mitzenmacher, SPAA 2004).
+//   - "consistent hashing" has the longest arc of a ring, and the share of keys that move when hosts leave Maglev's table.
+//   - "queueing theory" has response times and queue lengths with exact counts.
+//   - "one balancer" has response times if a single balancer sees only old reports (Mitzenmacher, "How Useful Is Old
+//     Information?", and Dahlin, "Interpreting Stale Load Information", both IEEE TPDS 11, 2000).
+//   - "all hosts balance" has the same for carom's situation, in which each host also knows its own count.
+//
+// In the names, n is the number of hosts, λ the load of each, and T the report period. θ is by how many connections a peer
+// must be ahead before it gets a redirect. Times are in units of the mean service time. queues.go defines the methods, such
+// as "p2".
+//
+// # Where the expected values come from
+//
+// Those of "queueing theory" follow from formulas: 1/(1-λ) for random choice, and for two choices the limit of the
+// supermarket model (Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 1996). The longest arc of n
+// points, times n, is the n-th harmonic number.
+//
+// All others were measured once by an independent simulation, which shares no code with this module and is not in it. For the
+// maximum load it placed the connections one by one, in up to a few thousand trials. For response times it simulated
+// Poisson arrivals and exponential service times at FIFO queues, for 10,000 to 100,000 units of time. For Maglev it removed
+// hosts at random, 200 times.
 //
 // Some figures are for balancers that correct reports by what they have sent since. The
 // simulated balancers then do the same. Package lb uses a better correction, the change of a
@@ -21,8 +48,8 @@ import (
 
 // A Line is one expected figure, the measured value for each seed, and the verdict.
 type Line struct {
-	// Source is where the figure comes from, What describes it.
-	Source, What string
+	// Subject and What are the two parts of the figure's name.
+	Subject, What string
 	// Want is the figure, within Tolerance.
 	Want, Tolerance string
 	// Got has a value for each seed.
@@ -37,8 +64,8 @@ func (l Line) String() string {
 	if !l.OK {
 		verdict = "WRONG"
 	}
-	return fmt.Sprintf("%-9s %-44s want %s ± %s, got %s: %s",
-		l.Source, l.What, l.Want, l.Tolerance, strings.Join(l.Got, " | "), verdict)
+	return fmt.Sprintf("%-18s %-56s want %s ± %s, got %s: %s",
+		l.Subject, l.What, l.Want, l.Tolerance, strings.Join(l.Got, " | "), verdict)
 }
 
 // A check is an experiment and its expected results.
@@ -115,9 +142,9 @@ func all() (list []check) {
 
 // near accepts numbers that differ from the expected ones by at most a share or least,
 // whichever is larger.
-func near(source, what string, want, share, least float64, got []float64) Line {
+func near(subject, what string, want, share, least float64, got []float64) Line {
 	tolerance := max(math.Abs(want)*share, least)
-	l := Line{Source: source, What: what, Want: formatFigure(want), Tolerance: formatFigure(tolerance), OK: true}
+	l := Line{Subject: subject, What: what, Want: formatFigure(want), Tolerance: formatFigure(tolerance), OK: true}
 	for _, x := range got {
 		l.Got = append(l.Got, formatFigure(x))
 		l.OK = l.OK && math.Abs(x-want) <= tolerance

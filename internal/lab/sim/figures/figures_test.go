@@ -63,8 +63,8 @@ func TestEveryScenarioRuns(t *testing.T) {
 }
 
 func TestInvalidScenarioIsNamed(t *testing.T) {
-	c := &queueCheck{source: "figure 1", what: "p2", scenario: methods["p2"].withGain(0).scenario(10, 0.9, 1)}
-	require.ErrorContains(t, validate([]check{c}), "figure 1 p2: policy power-of-d: gain=0")
+	c := &queueCheck{subject: centralBalancer, what: "p2", scenario: methods["p2"].withGain(0).scenario(10, 0.9, 1)}
+	require.ErrorContains(t, validate([]check{c}), "one balancer p2: policy power-of-d: gain=0")
 }
 
 func TestParseCell(t *testing.T) {
@@ -100,16 +100,16 @@ func TestSmallChecks(t *testing.T) {
 	require.True(t, judge(row).OK)
 	row.shares = "2:25 3:75"
 	require.False(t, judge(row).OK)
-	mean := meanJob("", "uniform d=2", 10, 1000, 200, uniform(2), 101.2, 0.5)
+	mean := meanJob("uniform d=2", 10, 1000, 200, uniform(2), 101.2, 0.5)
 	require.True(t, judge(mean).OK)
 	mean.mean = 102
 	require.False(t, judge(mean).OK)
 }
 
 func TestOnly(t *testing.T) {
-	list := checks(regexp.MustCompile("^figure 1[26]"))
+	list := checks(regexp.MustCompile("uniform.* n=10 m=1000|^queueing theory random"))
 	require.Len(t, list, 4)
-	require.Equal(t, "figure 16 random λ=0.9", list[3].label())
+	require.Equal(t, "queueing theory random λ=0.9: mean response time", list[3].label())
 }
 
 // TestOrder checks that lines come in the order of the checks, whichever experiment

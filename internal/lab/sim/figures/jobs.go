@@ -57,22 +57,22 @@ func jobRow(space string, n, trials, refTrials int, moving bool, policy func(d i
 			continue
 		}
 		list = append(list, jobTable{
-			source: "§2.2", what: fmt.Sprintf("%s n=2^%d d=%d", space, bits.Len(uint(n))-1, i+1),
+			what:   fmt.Sprintf("%s n=2^%d d=%d", space, bits.Len(uint(n))-1, i+1),
 			policy: policy(i + 1), hosts: n, conns: n, moving: moving, trials: trials, refTrials: refTrials, shares: s,
 		})
 	}
 	return list
 }
 
-func meanJob(source, what string, hosts, conns, trials int, policy func() lb.Policy, mean, tolerance float64) jobTable {
+func meanJob(what string, hosts, conns, trials int, policy func() lb.Policy, mean, tolerance float64) jobTable {
 	return jobTable{
-		source: source, what: fmt.Sprintf("%s n=%d m=%d: mean max", what, hosts, conns),
+		what:   fmt.Sprintf("%s n=%d m=%d: mean", what, hosts, conns),
 		policy: policy, hosts: hosts, conns: conns, moving: strings.HasPrefix(what, "ring"),
 		trials: trials, mean: mean, tolerance: tolerance,
 	}
 }
 
-func (t jobTable) label() string { return t.source + " " + t.what }
+func (t jobTable) label() string { return maximumLoad + " " + t.what }
 
 func (jobTable) scenarios() []sim.Scenario { return nil }
 
@@ -87,10 +87,10 @@ func (t jobTable) compare(all []measured) []Line {
 		for _, m := range all {
 			got = append(got, stat.Mean(floats(m.maxLoads), nil))
 		}
-		return []Line{near(t.source, t.what, t.mean, 0, t.tolerance, got)}
+		return []Line{near(maximumLoad, t.what, t.mean, 0, t.tolerance, got)}
 	}
 	want := parseShares(t.shares)
-	l := Line{Source: t.source, What: t.what + ": % by max", Want: t.shares, Tolerance: "4 σ", OK: true}
+	l := Line{Subject: maximumLoad, What: t.what + ": % of trials by load", Want: t.shares, Tolerance: "4 σ", OK: true}
 	for _, m := range all {
 		got := sharesOf(m.maxLoads, slices.Max(slices.Collect(maps.Keys(want))))
 		l.Got = append(l.Got, writeShares(got))

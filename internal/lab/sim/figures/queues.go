@@ -87,7 +87,7 @@ func (t queueTable) checks() (list []check) {
 	for _, row := range t.rows {
 		cells := strings.Fields(row.cells)
 		if len(cells) != len(t.columns) {
-			panic(fmt.Sprintf("figures: %s: %d cells for %d columns: %s", t.source, len(cells), len(t.columns), row.cells))
+			panic(fmt.Sprintf("figures: %s: %d cells for %d columns: %s", t.subject, len(cells), len(t.columns), row.cells))
 		}
 		for i, column := range t.columns {
 			if cells[i] == "-" {
@@ -114,7 +114,7 @@ func (t queueTable) cell(row queueRow, column, text string) check {
 	if t.edit != nil {
 		t.edit(&sc)
 	}
-	q := &queueCheck{source: t.source, scenario: sc, tolerance: m.tolerance, least: m.share}
+	q := &queueCheck{subject: t.subject, scenario: sc, tolerance: m.tolerance, least: m.share}
 	if q.least == 0 {
 		q.least = 0.015
 	}
@@ -146,14 +146,14 @@ func parseCell(text string) (mean, p99, share float64) {
 
 // A queueCheck is a scenario and its expected response times.
 type queueCheck struct {
-	source, what     string
+	subject, what    string
 	scenario         sim.Scenario
 	mean, p99, share float64
 	tolerance        float64
 	least            float64 // the tolerance of the share
 }
 
-func (q *queueCheck) label() string { return q.source + " " + q.what }
+func (q *queueCheck) label() string { return q.subject + " " + q.what }
 
 func (q *queueCheck) scenarios() []sim.Scenario { return []sim.Scenario{q.scenario} }
 
@@ -173,18 +173,18 @@ func (q *queueCheck) compare(all []measured) (lines []Line) {
 		for _, m := range all {
 			got = append(got, of(m.result))
 		}
-		lines = append(lines, near(q.source, q.what+": "+what, want, share, least, got))
+		lines = append(lines, near(q.subject, q.what+": "+what, want, share, least, got))
 	}
-	line("mean", q.mean, q.tolerance, 0.005, func(r sim.Result) float64 { return r.Mean })
-	line("p99", q.p99, 2*q.tolerance, 0.1, func(r sim.Result) float64 { return r.P99 })
-	line("redirected", q.share, 0, q.least, func(r sim.Result) float64 { return r.Share })
+	line("mean response time", q.mean, q.tolerance, 0.005, func(r sim.Result) float64 { return r.Mean })
+	line("p99 response time", q.p99, 2*q.tolerance, 0.1, func(r sim.Result) float64 { return r.P99 })
+	line("share redirected", q.share, 0, q.least, func(r sim.Result) float64 { return r.Share })
 	return lines
 }
 
-// expected are numbers from one source, which the values of one experiment must match.
+// expected are numbers on one subject, which the values of one experiment must match.
 type expected struct {
-	source string
-	values []value
+	subject string
+	values  []value
 }
 
 type value struct {
@@ -192,7 +192,7 @@ type value struct {
 	want, tolerance, least float64
 }
 
-func (v expected) label() string { return v.source + " " + v.values[0].what }
+func (v expected) label() string { return v.subject + " " + v.values[0].what }
 
 func (v expected) compare(all []measured) (lines []Line) {
 	for i, e := range v.values {
@@ -200,7 +200,7 @@ func (v expected) compare(all []measured) (lines []Line) {
 		for _, m := range all {
 			got = append(got, m.values[i])
 		}
-		lines = append(lines, near(v.source, e.what, e.want, e.tolerance, e.least, got))
+		lines = append(lines, near(v.subject, e.what, e.want, e.tolerance, e.least, got))
 	}
 	return lines
 }
