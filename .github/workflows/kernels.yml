@@ -29,5 +29,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version-file: go.mod
+          go-version: "1.26" # go.mod names the series' first release, which has known vulnerabilities
+          check-latest: true
       - run: .ci/kernels load

@@ -19,7 +19,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version-file: go.mod
+          go-version: "1.26" # go.mod names the series' first release, which has known vulnerabilities
+          check-latest: true
       - name: without root
         run: go test -count=1 ./... # setup-go restores the results of earlier runs, too
       - name: as root
