@@ -41,7 +41,8 @@ type (
 	diaryDatapath struct {
 		datapathtest.Idle
 		*diary
-		engine *dpr.Engine
+		engine    *dpr.Engine
+		resetTime time.Duration
 	}
 	diaryTransport struct {
 		reports.Transport
@@ -69,7 +70,7 @@ func (d *diaryDatapath) Run(ctx context.Context) error {
 }
 
 func (d *diaryDatapath) Abort([]netip.Addr) (int, error) {
-	d.after(0, "the connections are reset")
+	d.after(d.resetTime, "the connections are reset")
 	return 0, nil
 }
 
@@ -103,9 +104,17 @@ func (d diaryDevice) Read([]dpr.Packet) (int, error) {
 
 // controller.stop gives the reason for the place of each step.
 func TestOrderOfAStop(t *testing.T) {
+	// The resets and the transport do not wait for each other. The later steps wait for the slower one.
+	t.Run("slow transport", func(t *testing.T) { testOrderOfAStop(t, 0, "the connections are reset", "the transport ends") })
+	t.Run("slow resets", func(t *testing.T) {
+		testOrderOfAStop(t, 2*time.Minute, "the transport ends", "the connections are reset")
+	})
+}
+
+func testOrderOfAStop(t *testing.T, resetTime time.Duration, quicker, slower string) {
 	file := filepath.Join(t.TempDir(), "bindings")
 	synctest.Test(t, func(t *testing.T) {
-		d := &diaryDatapath{diary: new(diary)}
+		d := &diaryDatapath{diary: new(diary), resetTime: resetTime}
 		cfg, parts := singleNodeParts()
 		cfg.Logger = slog.New(slog.DiscardHandler)
 		cfg.Services[0].Persistence = time.Hour
@@ -120,8 +129,7 @@ func TestOrderOfAStop(t *testing.T) {
 		time.Sleep(time.Second)
 		require.NoError(t, n.Close())
 		require.Equal(t, []string{
-			"the workers end", "the connections are reset", "the transport ends", "the control channel ends",
-			"the datapath is closed", "the last packet passes",
+			"the workers end", quicker, slower, "the control channel ends", "the datapath is closed", "the last packet passes",
 		}, d.steps)
 
 		cfg.Transport = nil
