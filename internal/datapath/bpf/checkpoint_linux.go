@@ -44,6 +44,8 @@ func (dp *Datapath) restoreCheckpoint() error {
 	}
 	checkpoint, err := readCheckpoint(filepath.Join(dp.progs.pins.dir, pinnedCheckpoint))
 	dp.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
+	// Only the first Apply tells whether the checkpoint is still needed. A start that fails earlier must leave it.
+	dp.state.KeepsCheckpoint = checkpoint != nil
 	return wrap(ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
 }
 
