@@ -40,25 +40,43 @@ func Join(p *dpr.Packet, next []byte) bool {
 	}
 	p.Len += copy(p.Buf[p.Off+p.Len:], next[hdr:])
 	b = p.Bytes()
+	if l4 == header.IPv4Len {
+		header.IPv4(b).SetTotalLen(p.Len)
+		header.IPv4(b).ComputeChecksum()
+	} else {
+		header.IPv6(b).SetPayloadLen(p.Len - l4)
+	}
+	header.TCP(b[l4:]).SetFlags(header.TCP(next[l4:]).Flags())
+	makeGSO(p, l4, hdr, uint16(size))
+	return true
+}
+
+// AdoptMerged makes a GSO packet of TCP segments of one size that a network card has merged, and reports whether it could.
+// It overwrites the packet's checksum, which may be anything, so the card must have verified those of the segments.
+func AdoptMerged(p *dpr.Packet, size uint16) bool {
+	l4, hdr, ok := plainTCP(p.Bytes())
+	if !ok || size == 0 {
+		return false
+	}
+	makeGSO(p, l4, hdr, size)
+	return true
+}
+
+// makeGSO gives a packet a segment size and a partial checksum. l4 and hdr are the results of plainTCP.
+func makeGSO(p *dpr.Packet, l4, hdr int, size uint16) {
 	p.GSO = dpr.GSO{
 		Type:       dpr.GSOTCP6,
 		NeedsCsum:  true,
 		CsumStart:  uint16(l4),
 		CsumOffset: tcpCsumOff,
 		HdrLen:     uint16(hdr),
-		Size:       uint16(size),
+		Size:       size,
 	}
 	if l4 == header.IPv4Len {
 		p.GSO.Type = dpr.GSOTCP4
-		header.IPv4(b).SetTotalLen(p.Len)
-		header.IPv4(b).ComputeChecksum()
-	} else {
-		header.IPv6(b).SetPayloadLen(p.Len - l4)
 	}
-	tcp := header.TCP(b[l4:])
-	tcp.SetFlags(header.TCP(next[l4:]).Flags())
-	tcp.SetChecksum(checksum.Fold(pseudoSum(b, l4)))
-	return true
+	b := p.Bytes()
+	header.TCP(b[l4:]).SetChecksum(checksum.Fold(pseudoSum(b, l4)))
 }
 
 // plainTCP returns the offsets of the TCP header and of the payload, if b is exactly one unfragmented
