@@ -150,6 +150,13 @@ func TestRouterThatFellBehindIsNoted(t *testing.T) {
 	}
 }
 
+func TestLROThatStaysOnIsAFault(t *testing.T) {
+	const warning = `run "ethtool -K eth0 lro off"`
+	var f findings
+	examineHost(&f, &status.Status{LROWarnings: []string{warning}})
+	require.Contains(t, f.list, Finding{What: "offloads", Level: "bad", Text: warning})
+}
+
 func TestWhyNotBPFIsNoted(t *testing.T) {
 	examine := func(why string) string {
 		f := &findings{host: "a"}
