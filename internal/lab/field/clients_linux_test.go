@@ -104,9 +104,17 @@ func (c *connection) needsCarom() bool { return c.isRedirected() || c.hasOtherPo
 // exchange sends several full-size segments, or a datagram of several fragments, and compares what comes
 // back.
 func (c *connection) exchange() error {
-	size, prefix := 20_000, ""
 	if c.isUDP() {
-		size, prefix = 3000, greeting(c.server, c.seen.String())
+		return c.exchangeBytes(3000)
+	}
+	return c.exchangeBytes(20_000)
+}
+
+// exchangeBytes is exchange with a size. It reads only after it has sent everything, so that must fit the sockets' buffers.
+func (c *connection) exchangeBytes(size int) error {
+	prefix := ""
+	if c.isUDP() {
+		prefix = greeting(c.server, c.seen.String())
 	}
 	sent, got := make([]byte, size), make([]byte, len(prefix)+size)
 	rand.Read(sent)
