@@ -43,6 +43,12 @@ func waitingProbes(t *testing.T, k *runner, s testAddrs) {
 		want string
 	}{{l2Peer, dpr.L2, "near by eth0"}, {tunnelPeer, dpr.Tunnel, "far by eth0"}, {l2Peer, dpr.NoPath, "other by eth1"}}
 
+	// The kernel has dropped as many probes as the map has room for.
+	clearMap[datapathProbeKey](t, k.progs.objects.ProbePaths)
+	for i := range k.progs.objects.ProbePaths.MaxEntries() {
+		require.NoError(t, k.progs.objects.ProbePaths.Put(&datapathProbeKey{Seq: i}, &datapathPeer{}))
+	}
+
 	var waiting backlog
 	for i := range 600 {
 		path := paths[i%len(paths)]
