@@ -234,6 +234,15 @@ func (h *host) startAddressUnit() {
 	}
 }
 
+// A unit with the default dependencies starts after sysinit.target, and cloud-init makes that target wait for the network.
+// If the network also waits for the unit, systemd breaks the cycle by leaving out one of the units.
+func TestAddressUnitMakesNoCycle(t *testing.T) {
+	_, text := readVirtualAddrFile(t, "/etc/systemd/system")
+	require.Contains(t, text, "\nBefore=network-pre.target\n")
+	require.Contains(t, text, "\nDefaultDependencies=no\n")
+	require.Contains(t, text, "\nAfter=systemd-sysctl.service\n", "the sysctls must be set first")
+}
+
 // claimsVirtualAddr reports whether ARP leads the gateway to the host. The host may answer the gateway's request, or
 // name the address in a request of its own.
 func (s *site) claimsVirtualAddr(h *host) bool {
