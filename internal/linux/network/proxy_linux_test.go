@@ -75,6 +75,7 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	require.True(t, v4.IsIsolated(t.Context()), "only a default gateway counts")
 	h.route(t, "0.0.0.0/0", "198.18.0.9")
 	requireSoon(t, "a gateway on another network", func() bool { return !v4.IsIsolated(t.Context()) })
+	require.True(t, v4.IsGatewayElsewhere())
 	h.route(t, "0.0.0.0/0", "192.0.2.8")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
@@ -82,10 +83,12 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	for _, gateway := range []string{"2001:db8::9", "fe80::9"} {
 		h.route(t, "::/0", gateway)
 		requireSoon(t, gateway, func() bool { return !v6.IsIsolated(t.Context()) })
+		require.False(t, v6.IsGatewayElsewhere(), gateway)
 	}
 	h.route(t, "0.0.0.0/0", "192.0.2.9")
 	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first reply is enough
 	requireSoon(t, "IPv4", func() bool { return !v4.IsIsolated(t.Context()) })
+	require.False(t, v4.IsGatewayElsewhere())
 }
 
 // A floating address has no network, and so no gateway. The route comes after the start, as it may at boot.
@@ -117,6 +120,7 @@ func TestGatewayIsAskedWhereverTheFrontendIs(t *testing.T) {
 				require.True(t, l.IsIsolated(t.Context()))
 				h.route(t, tt.everywhere, withoutLength(tt.gateway).String())
 				requireSoon(t, "the gateway answers", func() bool { return !l.IsIsolated(t.Context()) })
+				require.True(t, l.IsGatewayElsewhere())
 				require.False(t, l.OnLinkPrefix(withoutLength(tt.gateway)).IsValid(), "no address there may be taken over by proxy")
 			})
 		}
