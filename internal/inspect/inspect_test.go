@@ -162,12 +162,14 @@ func TestVisitorsRequestsAreBounded(t *testing.T) {
 		synctest.Wait()
 		require.Equal(t, http.StatusOK, get("/api/events", "").Code)
 
-		bloated := httptest.NewRequest("GET", "http://localhost/api/events", nil)
-		for i := range 101 {
-			bloated.Header.Set(fmt.Sprint("X-", i), "x")
+		for _, path := range []string{"/api/events", "/healthz"} {
+			bloated := httptest.NewRequest("GET", "http://localhost"+path, nil)
+			for i := range 101 {
+				bloated.Header.Set(fmt.Sprint("X-", i), "x")
+			}
+			w := httptest.NewRecorder()
+			h.ServeHTTP(w, bloated)
+			require.Equal(t, http.StatusRequestHeaderFieldsTooLarge, w.Code, path)
 		}
-		w := httptest.NewRecorder()
-		h.ServeHTTP(w, bloated)
-		require.Equal(t, http.StatusRequestHeaderFieldsTooLarge, w.Code)
 	})
 }
