@@ -30,8 +30,10 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 func TestPriorityTagsChangeNothing(t *testing.T) {
 	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		p := newTap(t, k)
+		untagged := p.takeEveryPath(t, s, p.sendWhole)
 		for _, kind := range []uint32{customerTag, serviceTag} {
-			p.takeEveryPath(t, s, func(t *testing.T, frame []byte) { p.sendWhole(t, withTag(frame, kind|priority)) })
+			port := p.takeEveryPath(t, s, func(t *testing.T, frame []byte) { p.sendWhole(t, withTag(frame, kind|priority)) })
+			require.Equal(t, untagged, port, "the tunnel's source port, which keeps a flow on one path")
 		}
 	})
 }
@@ -48,8 +50,8 @@ const (
 )
 
 // takeEveryPath sends a packet along each path of the program ingress. Each must arrive intact, and none may leave
-// with a tag. send gives a frame to eth1.
-func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, frame []byte)) {
+// with a tag. send gives a frame to eth1. The result is the outer source port of the packet that takes the tunnel.
+func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, frame []byte)) (tunnelPort uint16) {
 	p.requireTunnel(t, s)
 	p.clearNAT(t)
 	p.forgetArrivals(t)
@@ -88,6 +90,8 @@ func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, f
 	forget()
 	defer p.install(t, s, tunnelPeer)()
 	goes("forwarded by tunnel", "far by eth0", segment, afterHop(segment))
+	const udpAndGUE = 8 + 16
+	tunnelPort = be.Uint16(p.lastHeaders[len(p.lastHeaders)-udpAndGUE:])
 	tooLong := dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.ACK, Payload: make([]byte, 1430)})
 	goes("too long for the tunnel", "engine", tooLong, tooLong)
 	undo()
@@ -110,6 +114,7 @@ func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, f
 			goes("relayed", "gate by eth0", tunnelled(reply), withTOS(afterHop(reply), ecn))
 		}
 	}
+	return tunnelPort
 }
 
 // attach runs a program on the frames that eth1 receives, until detach is called.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
+	"slices"
 	"testing"
 	"time"
 
@@ -23,6 +24,8 @@ type tap struct {
 	*runner
 	fd, sender  int // packet sockets; one does not see its own packets
 	eth1, cable netlink.Link
+	// lastHeaders are those before the last packet that has left for a neighbour.
+	lastHeaders []byte
 }
 
 func newTap(t *testing.T, k *runner) *tap {
@@ -77,6 +80,7 @@ func (p *tap) awaitDestination(t *testing.T, packet []byte, enters bool) string 
 		case name == p.tun.Name:
 			return "engine"
 		default:
+			p.lastHeaders = slices.Clone(b[:n-len(packet)])
 			return fmt.Sprintf("%s by %s", bytes.TrimSpace(b[1:6]), name)
 		}
 	}
