@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -125,6 +126,25 @@ func TestGatewayIsAskedWhereverTheFrontendIs(t *testing.T) {
 			})
 		}
 	}
+}
+
+// RunProxies lists all interfaces when it is woken, which is slow on a host that has thousands.
+func TestRoutesWakeTheProxiesOnlyIfAGatewayChanges(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
+	h.route(t, "0.0.0.0/0", "192.0.2.9")
+	l := h.open(t, "192.0.2.1")
+	require.NoError(t, h.Do(l.OpenProxies))
+	var isRepaired atomic.Bool
+	var running sync.WaitGroup
+	running.Go(func() { _ = l.Watch(t.Context(), func() error { isRepaired.Store(true); return nil }) })
+	t.Cleanup(running.Wait)
+
+	h.route(t, "0.0.0.0/1", "192.0.2.9")
+	requireSoon(t, "a repair", isRepaired.Load)
+	require.Empty(t, l.stale, "the gateway is the same")
+	h.route(t, "0.0.0.0/1", "192.0.2.8")
+	requireSoon(t, "another gateway", func() bool { return len(l.stale) > 0 })
 }
 
 // leadsTo reports whether this host's kernel sends the packets for an address to another host.
