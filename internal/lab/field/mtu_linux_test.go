@@ -104,7 +104,8 @@ func (s *site) forgeICMP() {
 		await(s.t, h.Name()+" believes the errors", func() (string, bool) {
 			require.NoError(s.t, s.nat.Send(forged...))
 			route := h.shell("ip route get " + peer.String())
-			return route, strings.Contains(route, fmt.Sprint("mtu ", mtu))
+			// Linux 7.3 may lock the MTU at 1280 instead, which is also too narrow for the test's datagrams.
+			return route, strings.Contains(route, fmt.Sprint("mtu ", mtu)) || strings.Contains(route, "mtu lock 1280")
 		})
 	}
 }
