@@ -14,9 +14,9 @@
 //     Information?", and Dahlin, "Interpreting Stale Load Information", both IEEE TPDS 11, 2000).
 //   - "all hosts balance" has the same for carom's situation, in which each host also knows its own count.
 //
-// In the names, n is the number of hosts, λ the load of each, and T the report period. θ is by how many connections a peer
-// must be ahead before it gets a redirect. Times are in units of the mean service time. queues.go defines the methods, such
-// as "p2".
+// In the names, n is the number of hosts, λ the load of each, and T the report period. A peer gets a redirect only if it
+// has more than θ connections fewer than the entry host. Times are in units of the mean service time. queues.go
+// defines the methods, such as "p2".
 //
 // # Where the expected values come from
 //
