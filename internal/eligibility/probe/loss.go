@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/util/loss"
 )
 
 // This file measures the packet loss to peers. The regular rounds of probes are too rare to tell a bad link from bad
@@ -47,7 +47,7 @@ const (
 type lossMeter struct {
 	path     *probedPath // the one that is measured
 	model    *candidate  // the path's last best candidate; heavy loss often leaves it without one
-	detector loss.Detector
+	detector reports.LossDetector
 	alerts   bool // this host has noticed the loss by itself, so its probes carry an alert
 
 	dueAt     time.Time   // when the current or next measurement is due

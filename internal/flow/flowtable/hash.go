@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"math/bits"
 
-	"github.com/carom-dpr/carom/internal/util/splitmix"
+	"github.com/carom-dpr/carom/internal/util/hashing"
 )
 
 // A hash is a secret function. Two keys have the same hash for at most one secret in 2^63.
@@ -53,6 +53,6 @@ func (h *hash) sum(keys []Key, sums []uint64) {
 		top, low := bits.Mul64(x, y)
 		top += x*(b1+carryY) + (a1+carryX)*y
 		_, carry = bits.Add64(low, add0, 0)
-		sums[i] = splitmix.Mix(top + add1 + carry)
+		sums[i] = hashing.Mix(top + add1 + carry)
 	}
 }

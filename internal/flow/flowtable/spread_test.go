@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/carom-dpr/carom/internal/util/splitmix"
+	"github.com/carom-dpr/carom/internal/util/hashing"
 	"github.com/stretchr/testify/require"
 )
 
@@ -68,7 +68,7 @@ func TestHashAgainstDefinition(t *testing.T) {
 		product := mul(add(wide(h.a0, h.a1), word(nh, 0)), add(wide(h.b0, h.b1), word(nh, 1)))
 		var got [1]uint64
 		h.sum([]Key{k}, got[:])
-		require.Equal(t, splitmix.Mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
+		require.Equal(t, hashing.Mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
 	}
 }
 

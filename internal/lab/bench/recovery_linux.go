@@ -15,7 +15,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/lab/summary"
 )
 
 // recoveryLimit is how long each part of a cluster's recovery may take, once its connections have continued.
@@ -28,7 +27,7 @@ func reportSummariesOnSignal(ctx context.Context, n *node.Node) {
 	signal.Notify(signalled, syscall.SIGUSR1)
 	go func() {
 		<-signalled
-		launch.ReportEvery(ctx, pacePeriod, func() summary.Summary { return summary.Of(n, "tcp") })
+		launch.ReportEvery(ctx, pacePeriod, func() launch.Summary { return launch.Summarize(n, "tcp") })
 	}()
 }
 
@@ -43,7 +42,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 			}
 		}
 	}
-	if err := c.awaitSummaries(live, "considers all live hosts up", func(_ int, v summary.Summary) bool {
+	if err := c.awaitSummaries(live, "considers all live hosts up", func(_ int, v launch.Summary) bool {
 		return !slices.ContainsFunc(live, func(i int) bool { return !slices.Contains(v.Up, c.Hosts[i].Name()) })
 	}); err != nil {
 		return err
@@ -59,7 +58,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 	if e.removesAddress {
 		return nil // servers are not told about the connections of a removed address
 	}
-	return c.awaitSummaries(live, "counts no connection", func(_ int, v summary.Summary) bool { return v.Conns == 0 })
+	return c.awaitSummaries(live, "counts no connection", func(_ int, v launch.Summary) bool { return v.Conns == 0 })
 }
 
 // checkRedirects requires that each of the hosts redirects to all others, and gets responses to its queries.
@@ -67,7 +66,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 func (c *faultCluster) checkRedirects(live []int) error {
 	responses := make(map[int]uint64)
 	for _, i := range live {
-		var before summary.Summary
+		var before launch.Summary
 		c.Routers[i].LastReport(&before)
 		responses[i] = before.QueryResponses
 		open, err := c.reachAll(i, len(live))
@@ -78,7 +77,7 @@ func (c *faultCluster) checkRedirects(live []int) error {
 			return err
 		}
 	}
-	return c.awaitSummaries(live, "gets responses to its queries", func(i int, v summary.Summary) bool { return v.QueryResponses > responses[i] || len(live) == 1 })
+	return c.awaitSummaries(live, "gets responses to its queries", func(i int, v launch.Summary) bool { return v.QueryResponses > responses[i] || len(live) == 1 })
 }
 
 // reachAll dials the i-th host until this many hosts have served, and returns a connection to each.
@@ -105,10 +104,10 @@ func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error
 }
 
 // awaitSummaries waits until the summaries of the hosts' routers are all as wanted.
-func (c *faultCluster) awaitSummaries(hosts []int, what string, isWanted func(int, summary.Summary) bool) error {
+func (c *faultCluster) awaitSummaries(hosts []int, what string, isWanted func(int, launch.Summary) bool) error {
 	return c.Await(recoveryLimit, func() (errs error) {
 		for _, i := range hosts {
-			var v summary.Summary
+			var v launch.Summary
 			if !c.Routers[i].LastReport(&v) || !isWanted(i, v) {
 				errs = errors.Join(errs, fmt.Errorf("%s never %s: %+v", c.Hosts[i].Name(), what, v))
 			}

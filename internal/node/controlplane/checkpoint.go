@@ -1,0 +1,74 @@
+package controlplane
+
+import (
+	"encoding/json"
+	"log/slog"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/takeover"
+	"github.com/carom-dpr/carom/internal/node/spec"
+)
+
+// A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
+// hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
+// That router may be of a later release, so the names in JSON must not change.
+type checkpoint struct {
+	Cluster string           `json:"cluster"`
+	Written time.Time        `json:"written"`
+	Records []cluster.Record `json:"records"`
+	// Endpoints are the protocols, addresses and ports of the router's services. The kernel has tracked only the flows
+	// to these. A UDP service is left out while the router learns its sessions after a reload.
+	Endpoints []dpr.Service `json:"endpoints"`
+}
+
+// A checkpointer keeps the checkpoint up to date, for the datapath's next state.
+type checkpointer struct {
+	isDue bool // the cluster.Machine has news for the next router
+
+	text        []byte
+	endpoints   []dpr.Service // those in text
+	hasTakeover bool          // this host has taken over a peer, as of text
+}
+
+// update encodes the checkpoint again if that is due, or if the endpoints have changed.
+func (c *checkpointer) update(name string, out *cluster.Output, endpoints []dpr.Service) {
+	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
+		return
+	}
+	saved := checkpoint{Cluster: name, Written: out.Now, Records: out.Records(out.Now), Endpoints: endpoints}
+	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
+	*c = checkpointer{text: text, endpoints: endpoints, hasTakeover: len(takeover.Owners(out)) > 0}
+}
+
+// decodeCheckpoint decodes a checkpoint, and adds the time since it was written to the ages in its records. name is
+// this host's Config.Cluster. If the checkpoint is of another cluster, the result is empty.
+func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpoint) {
+	if len(text) > 0 {
+		if err := json.Unmarshal(text, &saved); err != nil {
+			log.Warn("cannot read which peers the last router knew, so the connections that they serve for this host may end", "err", err)
+		}
+	}
+	if saved.Cluster != name {
+		return checkpoint{}
+	}
+	for i := range saved.Records {
+		saved.Records[i].AddAge(time.Since(saved.Written))
+	}
+	return saved
+}
+
+// mayLackUDPFlows reports whether this host may serve UDP flows of which a new router learns only from their datagrams. That is
+// so at an endpoint that the last router did not have. In user space it is always so, since the kernel keeps only the
+// flows that were answered.
+func (last *checkpoint) mayLackUDPFlows(s *spec.Spec, kind spec.Datapath) bool {
+	mayBeUnknown := func(service spec.Service) bool {
+		isNew := len(service.EndpointsNotIn(last.Endpoints)) > 0
+		kernelHasAll := !isNew && kind != spec.Userspace
+		return service.Proto == dpr.UDP && !kernelHasAll
+	}
+	return slices.ContainsFunc(s.Services, mayBeUnknown)
+}

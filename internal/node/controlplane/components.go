@@ -1,0 +1,246 @@
+package controlplane
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/cluster/persist"
+	"github.com/carom-dpr/carom/internal/cluster/takeover"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/tuning"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/notices"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/callback"
+	"github.com/carom-dpr/carom/internal/util/setting"
+)
+
+// An Owner has what a router shares with its node, and what outlasts it.
+type Owner struct {
+	// Inspector answers the peers' inspectors, and records the choices of the policies. It may be nil.
+	Inspector *inspect.Inspector
+	// ProgramCalls tracks the calls into the embedding program.
+	ProgramCalls *callback.Watch
+	// Drains has the latest drains.
+	Drains latest[status.Drains]
+	// IsStandalone reports whether all servers are other programs.
+	IsStandalone func() bool
+}
+
+// components are what an Instance runs and the loop sets up. They are set once, and each guards its own state. Only these
+// two have them all: any other type has fields for the ones that it uses.
+type components struct {
+	cfg         *spec.Spec // the initial configuration, for fields that Reconfigure cannot change
+	owner       Owner
+	state       latest[loopState] // what the loop has published
+	incarnation uint64            // the start time, which orders this host's restarts
+	parts       platform.Parts
+	engine      *dpr.Engine
+	table       *reports.Table
+	transport   reports.Transport
+	notifier    *notices.Notifier
+	channel     *rpc.Channel
+	flows       *flowsync.Syncer
+	monitor     *checks.Monitor
+	prober      *probe.Prober
+	bindings    *persist.Keeper
+	standby     *takeover.Standby
+	inbox       *inbox
+	guards      *userfunc.Guards
+	lag         *datapath.Lag
+}
+
+// connectionsSurvive reports whether the next router can adopt the redirected connections.
+func (c *components) connectionsSurvive() bool {
+	if c.parts.DatapathKind == spec.Userspace {
+		return c.cfg.KeepsState()
+	}
+	return c.parts.Pinned
+}
+
+// New returns a router on these devices and sockets. It starts nothing: call Run next, which closes the parts. If New
+// fails, it closes them itself.
+func New(cfg *spec.Spec, parts platform.Parts, owner Owner) (*Instance, error) {
+	c, _, err := assemble(cfg, parts, owner)
+	return c, err
+}
+
+// assemble does the work of New. It also returns the loop, which only tests may keep.
+func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _ *loop, err error) {
+	closeIfFailed := func(part io.Closer) {
+		if c == nil { // A function of the program may also have panicked. The next attempt needs the TUN and the ports.
+			err = errors.Join(err, part.Close())
+		}
+	}
+	defer closeIfFailed(&parts)
+	if parts.Datapath == nil {
+		parts.Datapath = new(datapath.EngineOnly)
+		parts.Network = network.NopStack{}
+	}
+	engine, err := parts.Datapath.NewEngine(dpr.Config{
+		Services: cfg.Endpoints(),
+		Seed:     cfg.HashSeed(),
+		MaxFlows: cfg.MaxFlows,
+		Timeouts: cfg.Timeouts,
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	defer closeIfFailed(engine)
+	standby := takeover.New(parts.Network, cfg.MoveAddr, cfg.Logger)
+	// A checkpoint shows that only the router has restarted, and not the host. The addresses then need not be moved
+	// back, and that would delay the clients that are waiting.
+	mayHaveBooted := len(parts.Datapath.InheritedCheckpoint()) == 0
+	if mayHaveBooted && cfg.MoveAddr != nil {
+		if err := fetchAddrs(cfg, &parts, standby, owner.ProgramCalls); err != nil {
+			return nil, nil, err
+		}
+	}
+	published := new(atomic.Pointer[loopState])
+	published.Store(firstState(cfg, *owner.Drains.Load()))
+	shared := &components{cfg: cfg, owner: owner, state: published, parts: parts, incarnation: uint64(time.Now().UnixNano()), engine: engine, standby: standby}
+	mux := http.NewServeMux()
+	if err := shared.init(mux); err != nil {
+		return nil, nil, err
+	}
+	defer closeIfFailed(shared.transport)
+	l := newLoop(shared, published)
+	if err := l.prepare(); err != nil {
+		return nil, nil, err
+	}
+	c = &Instance{
+		components:   shared,
+		commander:    commander{commands: l.commands, ending: l.ending},
+		followDrains: l.followDrains,
+		runLoop:      l.runAndLeave,
+		closeParts:   sync.OnceValue(shared.parts.CloseAllButDialer),
+	}
+	c.responder = newResponder(shared, c.commander)
+	c.responder.handleCalls(mux, owner.Inspector, cfg.Handler)
+	shared.bindings.HandleCalls(mux)
+	return c, l, nil
+}
+
+// fetchAddrs calls Config.MoveAddr to route a booting host's own addresses back to it, and waits for that. It must run
+// before the router's first report, which ends the standby's takeover. It fails only if the datapath does.
+//
+// An address may arrive long before MoveAddr returns, and the kernel would reset the connections that peers serve there.
+// So the datapath first begins the hold that the router keeps up until its first sync.
+func fetchAddrs(s *spec.Spec, parts *platform.Parts, standby *takeover.Standby, programCalls *callback.Watch) error {
+	holds := make(map[netip.Addr]time.Time)
+	for _, a := range s.FrontendAddrs() {
+		holds[a] = time.Now().Add(tuning.MaxHold) // FetchAddrs gives up earlier.
+	}
+	held := datapath.State{Services: s.Endpoints(), Keys: s.Keyring.Signers(), Settings: datapath.Settings{Timeouts: s.Timeouts, Holds: holds}}
+	if err := parts.Datapath.Apply(held); err != nil {
+		return fmt.Errorf("node: %w", setting.Within("Services", err))
+	}
+	defer programCalls.Begin().End()        // Node.Close need not wait for this.
+	silent := slog.New(slog.DiscardHandler) // The router logs the missing addresses when it looks for them itself.
+	standby.FetchAddrs(new(frontends.Own).Next(s.Addresses(), parts.Network, silent))
+	return nil
+}
+
+// init creates the components around the engine. The control channel will serve mux. After a success, the caller must run
+// or close the transport.
+func (c *components) init(mux *http.ServeMux) (err error) {
+	log := c.cfg.Logger
+	c.inbox = newInbox(c.state)
+	c.guards = userfunc.New(log, c.owner.ProgramCalls)
+	c.lag = new(datapath.Lag)
+	probesInUserspace := c.parts.DatapathKind == spec.Userspace && !c.cfg.NoPathCheck
+	c.prober = probe.New(probe.Config{
+		Offloads:  c.parts.DatapathKind == spec.BPF || probesInUserspace,
+		NoProbes:  c.cfg.NoPathCheck,
+		Mode:      c.cfg.ForwardingMode,
+		Send:      c.parts.Datapath.SendProbe,
+		Log:       log,
+		Completed: c.engine.Control().Evidence.CompletedHandshakes,
+	})
+	c.table = reports.NewTable(reports.TableConfig{
+		Period:       c.cfg.Period,
+		Live:         c.engine.Live,
+		UpdateCounts: c.engine.Control().Load.Refresh,
+		MaxHosts:     spec.MaxPeers,
+		Verify:       c.inbox.postUnverified,
+	})
+	c.monitor = checks.NewMonitor(c.parts.Network, log)
+	c.channel, err = rpc.New(rpc.Config{
+		ID:       c.cfg.ID,
+		Keys:     c.cfg.Keyring,
+		Listener: c.parts.Listener,
+		Dial:     c.dialPeer,
+		Known: func(from netip.Addr) bool {
+			return isKnownPeer(c.table, c.state.Load().cluster, netip.AddrPortFrom(from, c.cfg.TunnelPort))
+		},
+		Handler: mux,
+		Log:     log,
+	})
+	if err != nil {
+		return err
+	}
+	c.flows = flowsync.New(c.engine, c.parts.Datapath, c.parts.Replies, c.channel.Call, log)
+	c.bindings = persist.New(persist.Config{
+		Engine:            c.engine.Control(),
+		Connections:       c.flows.Connections,
+		TakeProvenClients: c.parts.Datapath.TakeProvenClients,
+		Call:              c.channel.Call,
+		File:              c.cfg.PersistenceFile,
+		Log:               log,
+	})
+	own := reports.NoticesConfig{ID: c.cfg.ID, Incarnation: c.incarnation, Keys: c.cfg.Keyring}
+	c.notifier = notices.New(own, c.engine, c.parts.Tunnel, c.parts.Datapath)
+
+	// A transport must know who this host is. The loop adds the rest of the report before the transport runs.
+	if err := c.table.SetSelf(reports.Self{Cluster: c.cfg.Cluster, ID: c.cfg.ID, Incarnation: c.incarnation}); err != nil {
+		return err
+	}
+	c.transport, err = c.cfg.OpenTransport(c.table, reportSocket{c.parts.Reports, c.state})
+	return err
+}
+
+// dialPeer connects to a peer's control channel, and tells the prober how long the handshake has taken.
+func (c *components) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	conn, err := c.parts.Dial(ctx, to)
+	if socket, ok := conn.(*net.TCPConn); ok {
+		c.prober.RecordHandshake(to, native.KernelRoundTrip(socket))
+	}
+	return conn, err
+}
+
+// A reportSocket is the socket for reports. Its writes fail with EADDRNOTAVAIL while this host lacks its node address.
+// Otherwise the kernel would choose another source address, and the peers would go on hearing a host that they cannot
+// reach, and never take it over.
+type reportSocket struct {
+	reports.PacketConn
+	state latest[loopState]
+}
+
+func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	if st := s.state.Load(); st.own.IsLost(st.spec.Addr) {
+		return 0, syscall.EADDRNOTAVAIL
+	}
+	return s.PacketConn.WriteToUDPAddrPort(b, to)
+}

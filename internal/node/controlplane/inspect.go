@@ -1,0 +1,69 @@
+package controlplane
+
+import (
+	"cmp"
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// pathInspect is the prefix of the paths of the inspector on the control channel.
+const pathInspect = "/inspect"
+
+// The methods in this file implement inspect.Source, which explains them.
+
+func (r *Instance) Members() []reports.Member {
+	return r.table.Members(time.Now())
+}
+
+func (r *Instance) Call(ctx context.Context, host, path string, request, response any) error {
+	return r.callProgram(ctx, host, pathInspect+path, request, response)
+}
+
+func (r *Instance) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+	return r.engine.Control().Placement.Hash(proto, key)
+}
+
+func (r *Instance) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
+	key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
+	if host, found := r.engine.Control().Bindings.Find(proto, key, time.Now()); found {
+		return cmp.Or(host.ID, r.cfg.ID), true
+	}
+	return "", false
+}
+
+func (r *Instance) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
+	balancesPeers := slices.ContainsFunc(r.state.Load().spec.Services, func(s spec.Service) bool {
+		return s.Name == service && s.BalancePeers
+	})
+	isListed = r.engine.Control().Placement.Constraints(service).ListsAsDirect(client)
+	isPeer = !balancesPeers && r.engine.Control().Placement.IsPeerAddr(client)
+	return isListed, isPeer
+}
+
+func (r *Instance) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
+	pinging, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	responded, refused := r.channel.Ping(pinging, node)
+	isOnLink := r.parts.Network.OnLinkPrefix(node.Addr()).IsValid()
+	switch {
+	case refused:
+		return doctor.Refused
+	case responded:
+		return doctor.Accepted
+	case isOnLink && r.parts.Network.IsAddrInUse(ctx, node.Addr()):
+		return doctor.OnlyARP
+	}
+	return doctor.NoReply
+}
+
+func (r *Instance) IsIsolated(ctx context.Context) bool {
+	return r.parts.Network.IsIsolated(ctx)
+}

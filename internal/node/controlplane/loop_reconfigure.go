@@ -1,0 +1,323 @@
+package controlplane
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/node/wiring"
+	"github.com/carom-dpr/carom/internal/util/setting"
+)
+
+// followDrains makes the node's latest drains hold for this host's own clients, and puts them into its report. That also
+// calls for a round.
+func (l *loop) followDrains() {
+	next := *l.owner.Drains.Load()
+	if !reflect.DeepEqual(next, l.state.Load().drains) {
+		l.publishAndReport(func(st *loopState) { st.drains = next })
+		l.updatePickers()
+	}
+}
+
+// forget retires a peer, unless it is unknown or still reports.
+func (l *loop) forget(host string) error {
+	l.runRound() // The peer may have reported since the last round.
+	switch p := l.state.Load().cluster.Peer(host); {
+	case p == nil:
+		return fmt.Errorf("node: no other host is called %q", host)
+	case p.State == cluster.Alive:
+		return fmt.Errorf("node: host %q still reports: stop its router first", host)
+	}
+	l.retire(host)
+	return nil
+}
+
+// retire retires a peer. It runs a round at once, since the loop may end before the next, and the checkpoint must have the news.
+func (l *loop) retire(host string) {
+	l.runRound(cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
+}
+
+// reconfigure makes cfg the configuration, or leaves the old one in effect. cfg has passed validateReplacements.
+func (l *loop) reconfigure(cfg *spec.Spec) error {
+	old := l.state.Load().spec
+	next := l.nextSpec(old, cfg)
+	undoLearning, isLearning := l.pickers.StartLearning(old, next)
+	if isLearning {
+		// A service that only gets another port has a picker already, which would redirect that port's sessions.
+		l.updatePickers()
+	}
+	if err := l.replaceSpec(old, next); err != nil {
+		if isLearning {
+			undoLearning()
+			l.updatePickers()
+			_ = l.wire(wiring.Nothing) // The next round tries again.
+		}
+		return err
+	}
+	next.WarnOfUnbalancedAddrs(l.parts.Network, old.ListUnbalancedAddrs(l.parts.Network))
+	return nil
+}
+
+// replaceSpec applies the next specification, and rebuilds the pickers. If any part rejects the next
+// specification, it applies the old one again, and returns the error.
+func (l *loop) replaceSpec(old, next *spec.Spec) error {
+	// Endpoints are checked only if they change: an address that this host has lost must not block other changes.
+	if !reflect.DeepEqual(next.Endpoints(), old.Endpoints()) {
+		for _, s := range next.Endpoints() {
+			if err := l.parts.Network.CheckServices([]dpr.Service{s}); err != nil {
+				return fmt.Errorf("node: %w", setting.Within(serviceField(next, s.Name), err))
+			}
+		}
+	}
+	l.parts.Network.SetFrontends(next.FrontendAddrs())
+	if err := l.applySpec(next); err != nil {
+		l.parts.Network.SetFrontends(old.FrontendAddrs())
+		return errors.Join(err, l.applySpec(old))
+	}
+	l.updatePickers()
+	return nil
+}
+
+// serviceField returns how errors name a service's entry in Config.Services, or "Services" if the service is not
+// listed.
+func serviceField(c *spec.Spec, service string) string {
+	if i := slices.IndexFunc(c.Services, func(s spec.Service) bool { return s.Name == service }); i >= 0 {
+		return setting.Item("Services", i)
+	}
+	return "Services"
+}
+
+// applySpec passes a specification to all parts, and publishes it once all have accepted it. It is idempotent. Steps that
+// can fail come before those that peers can see.
+//
+// It must reach the kernel only through the parts, since the loop's thread may be in another network namespace. That is
+// so in every test with real hosts, such as TestNoServices.
+func (l *loop) applySpec(s *spec.Spec) (err error) {
+	draft := *l.state.Load()
+	draft.spec = s
+	draft.own = draft.own.Next(s.Addresses(), l.parts.Network, l.cfg.Logger)
+	draft.noTakeover = l.reporter.whyNoTakeover(&draft)
+	if draft.applied, err = l.wireDraft(&draft, wiring.Peers); err != nil {
+		return err
+	}
+	if err := l.attachCounters(s); err != nil {
+		return err
+	}
+	if err := l.engine.SetTimeouts(s.Timeouts); err != nil {
+		return err
+	}
+	if err := l.setKeys(s); err != nil {
+		return err
+	}
+	if err := l.setTargets(s); err != nil {
+		return err
+	}
+	l.monitor.SetServices(s.Services)
+	if err := l.reporter.report(&draft); err != nil {
+		return err
+	}
+	l.publish(func(st *loopState) { *st = draft })
+	return nil
+}
+
+// attachCounters gives the engine the datapath's connection counters of each service. If the datapath has none for a
+// service, the engine counts that service's connections itself.
+func (l *loop) attachCounters(s *spec.Spec) error {
+	for _, service := range s.Services {
+		sockets := l.parts.Datapath.Sockets(service.Name)
+		if sockets.Live == nil {
+			continue
+		}
+		if err := l.engine.Control().Load.SetSockets(service.Name, sockets); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// setKeys passes the keys to all parts but the datapath, which gets them from the wiring.
+func (l *loop) setKeys(s *spec.Spec) error {
+	if err := l.parts.Tunnel.SetKeys(s.Keys...); err != nil {
+		return fmt.Errorf("node: %w", setting.Within("Keys", err))
+	}
+	l.transport.SetKeys(s.Keyring)
+	l.notifier.SetKeys(s.Keyring)
+	return l.channel.SetKeys(s.Keyring)
+}
+
+// dropUnused drops the removed services whose last connection has ended.
+func (l *loop) dropUnused() {
+	old := l.state.Load().spec
+	if len(old.FormerServices) == 0 {
+		return
+	}
+	l.engine.Control().Load.Refresh(time.Now())
+	isUnused := func(s spec.Service) bool { return !l.hasConns(s.Name) }
+	next := new(*old)
+	next.FormerServices = slices.DeleteFunc(slices.Clone(old.FormerServices), isUnused)
+	if len(next.FormerServices) == len(old.FormerServices) {
+		return
+	}
+	if err := l.replaceSpec(old, next); err != nil {
+		l.cfg.Logger.Error("cannot remove former services", "err", err)
+	}
+}
+
+// nextSpec returns the specification that replaces old when cfg takes effect. A service that loses an address or a port while
+// it has connections is kept in FormerServices.
+func (c *components) nextSpec(old, cfg *spec.Spec) *spec.Spec {
+	next := new(*cfg)
+	next.History = spec.History{ReconfiguredAt: time.Now(), DirectSince: old.DirectSince}
+	if !maps.EqualFunc(listDirect(next), listDirect(old), slices.Equal) {
+		next.DirectSince = time.Now().Add(rolloutTime)
+	}
+	next.BindsSince = listBindsSince(old, cfg.Services, time.Now())
+	c.engine.Control().Load.Refresh(time.Now())
+	for _, was := range slices.Concat(old.FormerServices, old.Services) {
+		losesEndpoints := len(was.EndpointsNotIn(next.Endpoints())) > 0
+		if losesEndpoints && c.hasConns(was.Name) {
+			next.FormerServices = append(next.FormerServices, was)
+		}
+	}
+	return next
+}
+
+// listBindsSince returns the value of BindsSince for the specification that replaces s and has the given services. The
+// bindings of s reach back at most as far as its Persistence, which is zero for a service that is new or had none.
+func listBindsSince(s *spec.Spec, services []spec.Service, now time.Time) map[string]time.Time {
+	since := make(map[string]time.Time)
+	for _, next := range services {
+		since[next.Name] = now
+	}
+	for _, was := range s.Services {
+		since[was.Name] = now.Add(-was.Persistence)
+		if began := s.BindsSince[was.Name]; began.After(since[was.Name]) {
+			since[was.Name] = began
+		}
+	}
+	return since
+}
+
+// validateReplacements returns an error if a service of cfg would break connections of a present or former one. It may read
+// all flows, so the loop must not call it.
+func (c *components) validateReplacements(st *loopState, cfg *spec.Spec) error {
+	c.engine.Control().Load.Refresh(time.Now())
+	for _, was := range slices.Concat(st.spec.FormerServices, st.spec.Services) {
+		for i := range cfg.Services {
+			if err := c.validateReplacement(&was, &cfg.Services[i], st); err != nil {
+				return fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
+			}
+		}
+	}
+	return nil
+}
+
+// validateReplacement returns an error if configuring the service next would break connections of the service was. A
+// service must not change its protocol. Nor may it take a port from a service of another name that still has redirected
+// connections at that port, to this host or from it.
+func (c *components) validateReplacement(was, next *spec.Service, st *loopState) error {
+	if was.Name == next.Name && was.Proto != next.Proto {
+		return setting.Errorf("Proto", "of %q cannot change from %v to %v while the node runs: give it another name, or restart",
+			next.Name, was.Proto, next.Proto)
+	}
+	shared := spec.FindOverlap(was, next)
+	if was.Name == next.Name || shared == 0 {
+		return nil
+	}
+	// Both hosts of a redirected connection must refuse the change, or they would no longer agree about its service.
+	redirected := c.redirectedAt(was.Name, next, st)
+	if redirected == 0 {
+		return nil
+	}
+	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d %w:"+
+		" keep the name, or remove the port first and wait until they have ended",
+		next.Name, next.Proto, shared, was.Name, redirected, spec.ErrPortBusy)
+}
+
+// hasConns reports whether the service has connections, served here or by peers.
+func (c *components) hasConns(service string) bool {
+	return c.served(service) > 0 || c.redirected(service) > 0
+}
+
+// served returns the number of the service's connections that this host serves.
+func (c *components) served(service string) int {
+	return int(c.engine.Control().Load.Service(service).Serving.Load())
+}
+
+// redirectedAt counts the flows of a service at the ports of another that were redirected to this host or from it. It reads
+// all flows. If they cannot be listed, it counts all that the service has.
+func (c *components) redirectedAt(service string, other *spec.Service, st *loopState) int {
+	flows, err := c.flows.Connections(st.own, st.cluster.Peers)
+	if err != nil {
+		return c.served(service) + c.redirected(service)
+	}
+	var in, out int
+	for f := range flows {
+		switch {
+		case f.Service != service || !other.HasPort(f.Frontend.Port()):
+		case f.Peer != "" && f.State != flowstate.Closed:
+			out++
+		case f.Inner.Frontend.IsValid() && f.Inner.Frontend != f.Frontend: // It was dialled at another host's address.
+			in++
+		}
+	}
+	return in + min(out, c.redirected(service)) // The table may have flows that a draining peer has ended.
+}
+
+// redirected returns the number of the service's open connections that this host has redirected to peers.
+func (c *components) redirected(service string) int {
+	return countRedirected(c.table.Members(time.Now()), c.engine.Stats().Open, service)
+}
+
+// countRedirected returns how many connections of a service this host has redirected to peers that still serve them.
+// open has the engine's counts, by host and then by service. A draining host that reports no connections of the service
+// is left out, since it may exit before it has confirmed that its last connections are gone.
+func countRedirected(members []reports.Member, open map[string]map[string]int, service string) (sum int) {
+	for _, services := range open {
+		sum += services[service]
+	}
+	id := reports.HashService(service)
+	for _, m := range members {
+		// A report leaves out a removed service, whose connections may well be open.
+		hasNone := func(s reports.ServiceReport) bool { return s.ID == id && s.Conns == 0 }
+		if m.Reported == reports.Draining && slices.ContainsFunc(m.Services, hasNone) {
+			sum -= open[m.ID][service]
+		}
+	}
+	return sum
+}
+
+// setTargets tells the transport where reports go, or through which hosts it finds the others.
+func (l *loop) setTargets(s *spec.Spec) error {
+	if g, ok := l.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
+		return g.SetSeeds(s.Peers)
+	}
+	if b, ok := l.transport.(*reports.Broadcaster); ok && s.Transport == nil {
+		return b.SetTargets(s.ReportTargets())
+	}
+	return nil
+}
+
+// rolloutTime is how long after a reload that changes the direct clients all hosts are assumed to have the new list; see
+// spec.History.
+const rolloutTime = time.Minute
+
+// listDirect returns the direct clients of each service that has some.
+func listDirect(s *spec.Spec) map[string][]netip.Prefix {
+	all := make(map[string][]netip.Prefix)
+	for _, service := range s.Services {
+		if len(service.Direct) > 0 {
+			all[service.Name] = service.Direct
+		}
+	}
+	return all
+}

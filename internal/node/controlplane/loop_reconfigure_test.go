@@ -1,0 +1,190 @@
+package controlplane
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/flow/tuning"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/node/spec/spectest"
+)
+
+func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
+	for _, step := range []string{"check", "apply"} {
+		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+			k, cfg, policy := new(failingSystem), *n.cfg, new(spyPolicy)
+			n.useSystem(k)
+			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: policy}}
+			require.NoError(t, n.Reload(cfg))
+			join(n)
+			time.Sleep(tuning.SessionLearningTime)
+			n.Refresh()
+
+			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: policy}}
+			k.failing, policy.last = step, nil
+			require.ErrorContains(t, n.Reload(cfg), step+" failed")
+			require.NotNil(t, policy.last, "the policy places the flows")
+			require.True(t, k.settings.Treatments["dns"].KnowsSessions)
+		})
+	}
+}
+
+// The next router trusts the endpoints of the checkpoint, and learns the UDP sessions at all others.
+func TestReloadRewritesTheCheckpoint(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		k, cfg := new(failingSystem), *n.cfg
+		n.useSystem(k)
+		n.parts.Pinned = true
+		saved := func() (names []string) {
+			last := decodeCheckpoint(cfg.Cluster, k.settings.Checkpoint, cfg.Logger)
+			require.Len(t, last.Records, 1)
+			for _, s := range last.Endpoints {
+				names = append(names, s.Name)
+			}
+			return names
+		}
+		n.Refresh()
+		require.Equal(t, []string{"web"}, saved())
+
+		mail, dns := spec.Service{Name: "mail", Ports: spectest.Ports(25, 25)}, spec.Service{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}
+		cfg.Services = []spec.Service{mail, dns}
+		require.NoError(t, n.Reload(cfg))
+		require.Equal(t, []string{"mail"}, saved(), "the sessions of dns are not known yet")
+		time.Sleep(tuning.SessionLearningTime)
+		n.Refresh()
+		require.Equal(t, []string{"mail", "dns"}, saved())
+
+		cfg.Services = []spec.Service{mail}
+		k.failing = "foreign"
+		require.Error(t, n.Reload(cfg))
+		require.Equal(t, []string{"mail", "dns"}, saved())
+		require.NoError(t, n.Reload(cfg))
+		require.Equal(t, []string{"mail"}, saved())
+	})
+}
+
+// A watchedSystem calls a function with each state that the datapath gets.
+type watchedSystem struct {
+	datapathtest.Idle
+	apply func(datapath.State) error
+}
+
+func (w watchedSystem) Apply(s datapath.State) error { return w.apply(s) }
+
+// The responder and the status read the state while the loop reloads.
+func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
+	for _, refusal := range []error{nil, errors.New("map is full")} {
+		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+			before, after := ips("192.0.2.1"), ips("192.0.2.7")
+			n.useSystem(watchedSystem{apply: func(s datapath.State) error {
+				require.Equal(t, before, n.state.Load().own.Addrs())
+				require.Equal(t, before, n.Status().Services["web"].Addrs)
+				if slices.Equal(s.Services[0].Addrs, after) {
+					return refusal
+				}
+				return nil
+			}})
+			cfg := *n.cfg
+			cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: after}}
+			require.ErrorIs(t, n.Reload(cfg), refusal)
+
+			want := after
+			if refusal != nil {
+				want = before
+			}
+			require.Equal(t, want, n.state.Load().own.Addrs())
+			require.Equal(t, want, n.state.Load().applied.Forwarded)
+			require.Equal(t, want, n.Status().Services["web"].Addrs)
+		})
+	}
+}
+
+// The server may have sessions at a UDP port that a reload adds. The service's old picker must never see their datagrams.
+func TestReloadStopsThePickerBeforeItAddsAUDPPort(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		verdictAt := func(port uint16) dpr.Verdict {
+			return n.process(dprtest.UDP(addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.cfg.Addr, port), dprtest.Options{}))
+		}
+		cfg := *n.cfg
+		cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(cfg))
+		awaitPeer(t, n, "dns")
+		require.Equal(t, dpr.ToPeer, verdictAt(53), "the control")
+
+		var first []dpr.Verdict
+		n.useSystem(watchedSystem{apply: func(datapath.State) error {
+			first = append(first, verdictAt(54))
+			return nil
+		}})
+		cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(cfg))
+		require.Equal(t, []dpr.Verdict{dpr.ToStack}, first)
+	})
+}
+
+// A slowLister takes a minute to list its flows.
+type slowLister struct{ datapathtest.Idle }
+
+func (slowLister) ServedFlows(_, _ []netip.Addr) ([]dpr.Flow, error) {
+	time.Sleep(time.Minute)
+	return nil, nil
+}
+
+func TestLoopGoesOnWhileAReloadListsTheFlows(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		n.useSystem(slowLister{})
+		serveCommands(t, n)
+		cfg := *n.cfg
+		cfg.Services = []spec.Service{{Name: "www", Ports: spectest.Ports(80, 80)}}
+		reloaded := make(chan error)
+		go func() { reloaded <- n.Reconfigure(cfg) }()
+		began := <-time.After(time.Second)
+		n.FollowDrains()
+		waited := time.Since(began)
+		require.NoError(t, <-reloaded)
+		require.Zero(t, waited)
+	})
+}
+
+func TestOnlyItsOwnConnectionsKeepAPortInItsService(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		cfg := *n.cfg
+		cfg.Services = []spec.Service{{Name: "web", Ports: append(spectest.Ports(80, 80), spectest.Ports(8080, 8080)...)}}
+		require.NoError(t, n.Reload(cfg))
+		redirected := addRedirectedFlow(n, "203.0.113.1:1")
+		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(8080, 8080)}, {Name: "admin", Ports: spectest.Ports(80, 80)}}
+		require.ErrorIs(t, n.Reload(cfg), spec.ErrPortBusy)
+		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "admin", Ports: spectest.Ports(8080, 8080)}}
+		require.NoError(t, n.Reload(cfg))
+		require.Equal(t, dpr.ToPeer, n.process(dprtest.TCP(redirected.Client, redirected.Frontend, dprtest.Options{Flags: dprtest.ACK})))
+	})
+}
+
+// The peers still bind the clients that one service has just made direct, even if another had them in its list.
+func TestDirectClientsMoveToAnotherService(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		cfg, monitors := *n.cfg, []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
+		reload := func(ofWeb, ofMail []netip.Prefix) time.Time {
+			time.Sleep(time.Second)
+			cfg.Services = []spec.Service{
+				{Name: "web", Ports: spectest.Ports(80, 80), Direct: ofWeb},
+				{Name: "mail", Ports: spectest.Ports(25, 25), Direct: ofMail},
+			}
+			require.NoError(t, n.Reload(cfg))
+			return n.state.Load().spec.DirectSince
+		}
+		require.Zero(t, reload(nil, nil))
+		first := reload(monitors, nil)
+		require.Equal(t, first, reload(monitors, nil))
+		require.Greater(t, reload(nil, monitors), first)
+	})
+}

@@ -1,0 +1,68 @@
+package controlplane
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/controlplane/pickers"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/node/wiring"
+)
+
+// A latest is an atomic.Pointer that somebody else stores to.
+type latest[T any] interface{ Load() *T }
+
+// firstState returns the state of a router that knows nothing yet.
+func firstState(first *spec.Spec, drains status.Drains) *loopState {
+	return &loopState{spec: first, drains: drains, hostFacts: hostFacts{own: new(frontends.Own)}, cluster: new(cluster.Output), joining: true}
+}
+
+// A loopState is what a router knows at one moment. It is immutable, so nobody waits for a round, and a reader that
+// loads it once gets parts that belong together.
+type loopState struct {
+	spec            *spec.Spec    // the configuration that all parts have accepted
+	drains          status.Drains // those of the node that hold
+	hostFacts                     // from the reporter
+	pickers.Summary               // of the last rebuild
+
+	cluster  *cluster.Output // what the machine has decided about the peers
+	applied  *wiring.Applied // what the data plane has been given
+	inUse    map[string]bool // the peers that serve flows of this host, or lately did
+	joining  bool            // the node may not have heard all its peers yet
+	shutdown shutdownState
+	// refreshed is when the rounds last rebuilt the pickers. It is zero before the first round and after the last.
+	refreshed time.Time
+	// noTakeover says why this host begins no takeover. Its reports say only whether it does.
+	noTakeover status.NoTakeover
+}
+
+// A shutdownState says how far a router is on its way to the end. It may take that way while it is still joining.
+//
+//	none ─┬─ the loop ends, and state can stay, or a part has failed ──► handing over
+//	      └─ the node is closed, and no state can stay ────────────────► resetting ──► final
+type shutdownState uint8
+
+const (
+	shutdownNone shutdownState = iota
+	// In shutdownHandingOver the router leaves its redirected connections to the next one. New sticky clients go to peers.
+	shutdownHandingOver
+	// In shutdownResetting it resets them. It redirects no more, or a client that dials again would be reset twice.
+	shutdownResetting
+	// In shutdownFinal it has forgotten its peers, and the datapath knows that no router will adopt the flows.
+	shutdownFinal
+)
+
+// reportedState returns the state that this host reports. Draining goes before Joining. It is derived and not stored, so
+// that a host whose drain ends early is Joining again, and not Up.
+func (st *loopState) reportedState() reports.State {
+	switch {
+	case st.drains.NoNewFlows:
+		return reports.Draining
+	case st.joining:
+		return reports.Joining
+	}
+	return reports.Up
+}

@@ -1,0 +1,348 @@
+package controlplane
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/price"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// BriefStatus returns the part of the status that Node.Status needs: the hosts and the services. A Logger may call it, so
+// it must take no lock that is held during a reload or a log call. That excludes the datapath, the network, and the history
+// of the waits, which is locked while a Service.Load is stuck.
+func (r *Instance) BriefStatus() status.Status { return r.briefStatus(r.state.Load()) }
+
+func (r *Instance) briefStatus(st *loopState) status.Status {
+	now := time.Now()
+	current := st.spec
+	s := status.Status{
+		ID:       r.cfg.ID,
+		State:    st.reportedState(),
+		Joining:  st.joining,
+		Drain:    st.drains.Drain,
+		Datapath: string(r.parts.DatapathKind),
+		Services: make(map[string]status.ServiceState),
+		Engine:   r.engine.Stats(),
+	}
+	s.DescribeCluster(r.table.Members(now), st.cluster, now)
+	s.ServiceDrains = make(map[string]status.Drain)
+	maps.Copy(s.ServiceDrains, st.drains.Services)
+	s.Exclusions = slices.Clone(st.Exclusions)
+	r.engine.Control().Load.Refresh(now)
+	bound := r.bindings.ClientsOf(r.cfg.ID, st.KeepsClients, current.DirectSince)
+	for _, service := range current.Services {
+		s.Exclusions = checks.ExcludeUnjudged(s.Exclusions, service.Name, s.Members, st.Judged)
+		s.Conns.Served += r.served(service.Name)
+		s.Conns.Redirected += r.redirected(service.Name)
+		s.Services[service.Name] = status.ServiceState{
+			Persistence:      service.Persistence,
+			IsHashed:         isHashed(&service),
+			BoundClients:     bound[service.Name].Count,
+			SomeBoundClients: bound[service.Name].Some,
+			Addrs:            slices.Clone(service.Addrs),
+			Backup:           slices.Clone(service.Backup),
+			Direct:           slices.Clone(service.Direct),
+			PeersAreDirect:   !service.BalancePeers,
+			Conns:            r.served(service.Name),
+			Work:             r.notifier.Work(service.Name),
+			OnlyServedHere:   st.OnlyServedHere[service.Name],
+			NoUsablePeer:     !slices.Contains(st.WithPeer, service.Name),
+			Weight:           service.Weight, // A drain may report another.
+			LastCheck:        r.monitor.LastCheck(service.Name),
+			HasCheck:         service.Check != nil,
+			Healthy:          r.monitor.Health(service.Name).Healthy,
+		}
+	}
+	return s
+}
+
+// Status returns the full status.
+func (r *Instance) Status() status.Status {
+	st := r.state.Load()
+	current := st.spec
+	s := r.briefStatus(st)
+	s.ResetsAtStop = !r.owner.IsStandalone() && !r.connectionsSurvive()
+	s.Lost = st.own.Missed()
+	s.Reports = r.transport.Stats()
+	s.Notices = r.notifier.Stats()
+	s.FlowQueries = r.flows.Stats()
+	s.Aborted = r.flows.Aborted()
+	s.WhyNotBPF = r.parts.WhyNotBPF
+	s.NoTakeover = st.noTakeover
+	s.PrivilegeWarning = st.privilegeLoss.Warning
+	s.LastBehind = r.lag.Last()
+	if !r.cfg.NoTakeover {
+		s.ProxyWarning = r.standby.WhyUnable(&st.own.Config)
+	}
+	s.SeparateFloating(r.cfg.Addr)
+	describeTargets(&s, current)
+	s.Started = time.Unix(0, int64(r.incarnation))
+	s.Ignored = r.table.IgnoredHosts(time.Now())
+	s.Settings = status.Settings{
+		Addr:           r.cfg.Addr,
+		ReportPort:     r.cfg.ReportPort,
+		TunnelPort:     r.cfg.TunnelPort,
+		ForwardingMode: r.cfg.ForwardingMode,
+		Gossip:         r.cfg.Transport != nil,
+		MovesAddrs:     r.cfg.MoveAddr != nil,
+		Common:         listCommon(current),
+	}
+	routes := st.applied.Routes
+	s.Paths = r.prober.Results().Describe(st.own, s.Members)
+	for id, paths := range s.Paths {
+		for i := range paths {
+			if paths[i].OK && routes[id].Mode == dpr.TunnelAndBack { // real handshakes may have overruled the probes
+				paths[i].Mode = dpr.TunnelAndBack
+			}
+		}
+	}
+	s.Distances = maps.Clone(r.prober.Results().Distances())
+	s.DatapathStats, _ = r.parts.Datapath.Stats() // the only error is that the host is closed
+	if r.parts.Leftovers != "" {
+		s.DatapathStats.Hazards = append(slices.Clip(s.DatapathStats.Hazards), r.parts.Leftovers)
+	}
+	s.Engine.Tables = nil // s.Tables has them, with those of the datapath
+	s.Tables = tableUsage(r.engine, st, &s.DatapathStats)
+	s.Tunnel = status.Tunnel(r.parts.Tunnel.Stats())
+	s.MTU = make(map[string]int)
+	s.RouteMTU = make(map[string]int)
+	for id, route := range routes {
+		s.MTU[id] = route.MTU
+		s.RouteMTU[id] = route.KernelMTU
+	}
+	for _, service := range current.Services {
+		state := s.Services[service.Name]
+		state.Waits = r.notifier.Waits(service.Name, time.Minute)
+		state.DryRun = r.describeDryRun(&service, st)
+		s.Services[service.Name] = state
+	}
+	s.LROWarnings = r.parts.Network.LROWarnings()
+	s.UnlistedQUIC = current.ListUnlistedQUIC(r.parts.Network)
+	s.UnbalancedAddrs = current.ListUnbalancedAddrs(r.parts.Network)
+	s.OmittedInterfaces = r.parts.Network.OmittedInterfaces(st.own.Addrs())
+	s.NoStandby, s.Survivor = s.FindObstacle(r.standby.SharesLink)
+	return s
+}
+
+// describeDryRun returns what this host has measured of a service in a dry run, or nil if the service is not in a dry
+// run.
+func (r *Instance) describeDryRun(s *spec.Service, st *loopState) *status.DryRun {
+	if !choices.IsDryRun(s.Policy) {
+		return nil
+	}
+	run := &status.DryRun{
+		HasWaits:  s.Proto == dpr.TCP || s.Load != nil,
+		Waits:     r.notifier.Waits(s.Name, price.HistorySpan),
+		Prices:    make(map[string]time.Duration),
+		Unhealthy: !r.monitor.Health(s.Name).Healthy,
+
+		HasPersistence: s.Persistence > 0,
+		HasDirect:      len(s.Direct) > 0,
+	}
+	sinceStart := time.Since(time.Unix(0, int64(r.incarnation)))
+	learnt := min(time.Since(st.spec.BindsSince[s.Name]), sinceStart)
+	run.LearningLeft = max(s.Persistence-learnt, 0)
+	for peer, route := range st.applied.Routes {
+		run.Prices[peer] = route.Price(false)
+	}
+	return run
+}
+
+// describeTargets sets s.Unheard to the listed peers from which no report has come, and s.Targets to the destinations
+// of reports. With a Config.Transport, s.Targets stays empty.
+func describeTargets(s *status.Status, c *spec.Spec) {
+	listed := c.ReportTargets()
+	s.Unheard = listUnheard(listed, s.Members, nil)
+	haveAllJoined := len(s.Members) >= max(len(listed), 2)
+	if haveAllJoined && len(s.Unheard) == len(listed) {
+		s.Unheard = nil // the hosts are listed under other addresses, such as their public ones
+	}
+	if c.Transport != nil {
+		return
+	}
+	for _, to := range listed {
+		s.Targets = append(s.Targets, to.Addr().Unmap())
+	}
+}
+
+// warnOfUnheardPeers logs the configured peers that have not reported yet.
+func warnOfUnheardPeers(c *spec.Spec, members []reports.Member) {
+	if c.Transport != nil {
+		return // A Transport warns about its seeds by itself.
+	}
+	if silent := listUnheard(c.ReportTargets(), members, network.Prefixes()); len(silent) > 0 {
+		c.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
+			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
+			"event", "peers-unheard", "peers", silent, "open", describePorts(c))
+	}
+}
+
+// describePorts names the ports that firewalls must admit.
+func describePorts(c *spec.Spec) string {
+	return fmt.Sprintf("UDP port %d, and UDP and TCP port %d", c.ReportPort, c.TunnelPort)
+}
+
+// listUnheard returns the targets that no report has come from, never this host itself. It includes a broadcast address
+// only if no peer has reported at all.
+func listUnheard(targets []netip.AddrPort, members []reports.Member, networks []netip.Prefix) (silent []netip.Addr) {
+	hasPeers := slices.ContainsFunc(members, func(m reports.Member) bool { return !m.Local })
+	for _, to := range targets {
+		a := to.Addr().Unmap()
+		heard := slices.ContainsFunc(members, func(m reports.Member) bool {
+			isPeerFrontend := !m.Local && slices.Contains(m.Frontends, a)
+			return m.Node.Addr().Unmap() == a || isPeerFrontend
+		})
+		isAnsweredBroadcast := hasPeers && network.IsBroadcast(a, networks)
+		if !heard && !isAnsweredBroadcast {
+			silent = append(silent, a)
+		}
+	}
+	return silent
+}
+
+// Connections lists the flows that this host serves or has redirected, without the loop. On a busy host it takes a tenth of a second.
+func (r *Instance) Connections() (iter.Seq[dpr.Flow], error) {
+	st := r.state.Load()
+	return r.flows.Connections(st.own, st.cluster.Peers)
+}
+
+// IsReady reports whether some service has an eligible peer. A router without services is ready once it has joined and
+// some peer is alive.
+func (r *Instance) IsReady() bool {
+	st := r.state.Load()
+	if len(st.WithPeer) > 0 {
+		return true
+	}
+	hasServices := len(st.spec.Services) > 0
+	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
+	return !hasServices && !st.joining && slices.ContainsFunc(st.cluster.Peers, isAlive)
+}
+
+// ExplainUnready says why no peer is usable, and what to do.
+func (r *Instance) ExplainUnready() string {
+	st := r.state.Load()
+	cfg := st.spec
+	const maxListed = 3
+	var excluded []string
+	for _, x := range st.Exclusions {
+		if x.Host != cfg.ID && len(excluded) < maxListed {
+			excluded = append(excluded, fmt.Sprintf("host %q gets no connections of %q: %s", x.Host, x.Service, x.Why))
+		}
+	}
+	// Several reasons may hold. The most specific comes first.
+	switch got := r.transport.Stats(); {
+	case st.joining:
+		return "the router has only just started, and still listens for its peers"
+	case got.Conflicts > 0:
+		return fmt.Sprintf("two hosts have the same ID or address (this one is called %q): give each its own", cfg.ID)
+	case len(excluded) > 0:
+		return strings.Join(excluded, "; ")
+	case len(st.cluster.Unverified) > 0:
+		return "peers report, but do not respond: see that their peers include this host, and open " + describePorts(cfg)
+	case len(st.cluster.Peers) > 0:
+		return "the peers are down, or have none of this host's services: give a service the same name on all hosts"
+	case got.BadTag+got.UnknownKey > 0:
+		return "reports arrive with another key: give all hosts the same keys"
+	case got.OtherCluster > 0:
+		return "reports arrive from another cluster: give all hosts the same cluster name"
+	case got.Foreign+got.BadVersion > 0:
+		return "reports arrive with another key, cluster name or version: give all hosts the same keys and cluster name"
+	case cfg.Transport != nil:
+		return fmt.Sprintf("no peer was heard: list a running host among the peers, give all hosts the same transport, and open UDP and TCP ports %d and %d", cfg.ReportPort, cfg.TunnelPort)
+	}
+	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + describePorts(cfg)
+}
+
+// listCommon returns the settings that all hosts should have alike, for the doctor to compare. It leaves out Cluster and
+// Keys, since hosts that differ in these do not talk to each other.
+func listCommon(c *spec.Spec) []status.CommonSetting {
+	list := []status.CommonSetting{
+		{Key: "period", Value: c.Period.String(), Required: true},
+		{Key: "tunnel_port", Value: fmt.Sprint(c.TunnelPort), Required: true},
+		{Key: "report_port", Value: fmt.Sprint(c.ReportPort), Required: true},
+		{Key: "takeover", Value: yesOrNo[!c.NoTakeover], Required: true},
+		{Key: "move", Value: yesOrNo[c.MoveAddr != nil], Required: true},
+		{Key: "takeover_limit", Value: c.TakeoverLimit.String()},
+		{Key: "alias_prefixes", Value: formatSet(c.AliasPrefixes)},
+	}
+	for i := range c.Services {
+		s := &c.Services[i]
+		protocol := strings.ToLower(s.Proto.String())
+		if s.QUIC {
+			protocol = "quic"
+		}
+		ports := formatPorts(s.Ports)
+		list = append(list, []status.CommonSetting{
+			{Key: fmt.Sprintf("the name of the service at %s port %s", protocol, ports), Value: s.Name},
+			{Service: s.Name, Key: "protocol", Value: protocol, Required: true},
+			{Service: s.Name, Key: "port", Value: ports, Required: true},
+			// A host in a dry run ignores the bindings, and serves clients whose sessions are elsewhere.
+			{Service: s.Name, Key: "the dry run (policy: stay)", Value: onOrOff[choices.IsDryRun(s.Policy)], Required: s.Persistence > 0},
+			{Service: s.Name, Key: "persistence", Value: s.Persistence.String()},
+			{Service: s.Name, Key: "direct", Value: formatSet(s.Direct)},
+			{Service: s.Name, Key: "backup", Value: fmt.Sprint(s.Backup)},
+			{Service: s.Name, Key: "balance_peers", Value: yesOrNo[s.BalancePeers]},
+			{Service: s.Name, Key: "refuse_if_none_healthy", Value: yesOrNo[s.RefuseIfNoneHealthy]},
+		}...)
+	}
+	return list
+}
+
+var (
+	yesOrNo = map[bool]string{true: "yes", false: "no"}
+	onOrOff = map[bool]string{true: "on", false: "off"}
+)
+
+// formatSet returns the same text for all orders of a list.
+func formatSet[T fmt.Stringer](list []T) string {
+	var words []string
+	for _, x := range list {
+		words = append(words, x.String())
+	}
+	slices.Sort(words)
+	return fmt.Sprint(slices.Compact(words))
+}
+
+// formatPorts returns the same text for all ways to write a set of ports. It sorts ranges in place.
+func formatPorts(ranges []spec.PortRange) string {
+	ranges = slices.SortedFunc(slices.Values(ranges), func(a, b spec.PortRange) int { return cmp.Compare(a.First, b.First) })
+	var joined []spec.PortRange
+	for _, r := range ranges {
+		if last := len(joined) - 1; last >= 0 && joined[last].Last+1 == r.First {
+			joined[last].Last = r.Last
+		} else {
+			joined = append(joined, r)
+		}
+	}
+	var words []string
+	for _, r := range joined {
+		word := fmt.Sprint(r.First)
+		if r.Last != r.First {
+			word += fmt.Sprint("-", r.Last)
+		}
+		words = append(words, word)
+	}
+	return strings.Join(words, ",")
+}
+
+// isHashed reports whether a service's policy chooses hosts by a hash of the client's address, as the default policy of a
+// persistent service does.
+func isHashed(s *spec.Service) bool {
+	policy, isRendezvous := choices.ByValue(s.Policy).(policies.Rendezvous)
+	return isRendezvous && policy.By == policies.ByClient
+}

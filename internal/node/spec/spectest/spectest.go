@@ -1,0 +1,56 @@
+// Package spectest makes specifications for the tests of the packages that package node imports, which cannot resolve a
+// node.Config.
+package spectest
+
+import (
+	"cmp"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// Host describes the host "a" at 192.0.2.1, with the service "web" and one peer. Edit it, and then pass it to Complete.
+func Host() spec.Spec {
+	return spec.Spec{
+		Services:   []spec.Service{{Name: "web", Ports: Ports(80, 80)}},
+		Identity:   spec.Identity{ID: "a", Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: gue.Port, Keys: []string{"00112233445566778899aabbccddeeff"}},
+		Reporting:  spec.Reporting{Weight: reports.DefaultWeight, Period: reports.DefaultPeriod, ReportPort: reports.DefaultPort, Peers: []string{"192.0.2.2"}},
+		Forwarding: spec.Forwarding{Datapath: spec.Auto, MaxFlows: dpr.DefaultMaxFlows},
+		Takeover:   spec.Takeover{TakeoverLimit: 24 * time.Hour},
+		Program:    spec.Program{Logger: slog.Default()},
+	}
+}
+
+// Ports returns one range of ports.
+func Ports(first, last uint16) []spec.PortRange { return []spec.PortRange{{First: first, Last: last}} }
+
+// Complete returns a copy with a Keyring and a Resolver. It also fills in what the services leave out, so that a test
+// needs to give only their names and ports. It validates nothing but the keys, and panics if these are invalid.
+func Complete(s spec.Spec) *spec.Spec {
+	var err error
+	if s.Keyring, err = reports.NewKeyring(s.Keys...); err != nil {
+		panic(err)
+	}
+	s.Resolver = cmp.Or(s.Resolver, new(resolve.Cache))
+	s.Services = slices.Clone(s.Services)
+	for i := range s.Services {
+		service := &s.Services[i]
+		service.Proto = cmp.Or(service.Proto, dpr.TCP)
+		service.Weight = cmp.Or(service.Weight, s.Weight)
+		if len(service.Addrs) == 0 {
+			service.Addrs = []netip.Addr{s.Addr}
+		}
+		if service.Policy == nil {
+			service.Policy = policies.LeastConnections{}
+		}
+	}
+	return &s
+}

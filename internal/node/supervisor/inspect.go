@@ -1,0 +1,50 @@
+package supervisor
+
+import (
+	"errors"
+	"maps"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/node/controlplane"
+	"github.com/carom-dpr/carom/internal/platform/native"
+)
+
+// Inspector returns what serves the subcommands, the metrics and the page of this node.
+func (s *Supervisor) Inspector() *inspect.Inspector { return s.inspector }
+
+// findSource returns the router for the inspector, or why there is none.
+func (s *Supervisor) findSource() (inspect.Source, error) {
+	r, why := s.Router()
+	return inspectorSource{Instance: r, owner: s}, why
+}
+
+// startInspector runs the inspector until the node is closed. The caller's thread decides the socket's network namespace.
+func (s *Supervisor) startInspector() {
+	ns := native.CurrentNamespace()
+	inHost := ns.Do
+	if _, isReal := s.machine.(native.Machine); !isReal || s.cfg.Load().NoSocket {
+		inHost = nil // The inspector then opens no socket.
+	}
+	s.goroutines.Go(s.stopped, func() {
+		defer ns.Close()
+		s.inspector.Run(s.stopped, inHost)
+	})
+}
+
+// An inspectorSource is a router as the inspector sees it.
+type inspectorSource struct {
+	*controlplane.Instance
+	owner *Supervisor
+}
+
+// SetDrains replaces the drains of the host and its services. It stores them in the node, and not only in this router, so
+// that the next router begins with them.
+func (src inspectorSource) SetDrains(all status.Drains) error {
+	if src.owner.stopped.Err() != nil {
+		return errors.New("the router is stopping")
+	}
+	all.Services = maps.Clone(all.Services)
+	src.owner.changeDrains(func(drains *status.Drains) { *drains = all })
+	return nil
+}

@@ -1,0 +1,259 @@
+// Package supervisor does the work of a node.Node. It runs one router after the other, and lets the host serve alone while
+// none can run. It keeps what outlasts a router: the specification, the drains and the inspector.
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/controlplane"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/callback"
+	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// errLeft is why a node has no router after Close.
+var errLeft = fmt.Errorf("node: the node is closed: %w", net.ErrClosed)
+
+// A Supervisor is the inside of a node.Node. Its methods may be called from several goroutines.
+type Supervisor struct {
+	inspector    *inspect.Inspector
+	table        reports.Holder // has the reports of the latest router
+	machine      platform.Machine
+	namespace    native.Namespace
+	programCalls callback.Watch // tracks calls into the embedding program, so that Close notices a stuck one
+
+	stopped    context.Context // done when Close was called, or a required router has failed; its cause says which
+	stop       context.CancelCauseFunc
+	goroutines panics.Group  // run the routers and the inspector until stopped is done
+	awaited    chan struct{} // closed when they have ended, or are abandoned; read the next three only then
+
+	isAbandoned bool  // a function of the program is stuck, so the next two must not be read
+	failure     error // why a required router has ended by itself
+	closeErr    error // from ending the router
+
+	isStandalone atomic.Bool // the program is only a router, and other programs are the servers
+
+	// changing is held while a router opens and while the configuration changes, so that no router misses a
+	// change. Anybody may read cfg.
+	changing     sync.Mutex
+	cfg          atomic.Pointer[spec.Spec]
+	reconfigured chan struct{} // signalled after each change
+	hadRouter    atomic.Bool   // a router has been opened at least once
+	wasBlocked   atomic.Bool   // another process has had the router or one of its ports at least once
+	// isTUNTaken says that parts have been opened. The first ones close the program's TUN, even if their router never runs.
+	isTUNTaken bool
+
+	// The readers take no lock, so that they never wait for the loop.
+	state    atomic.Pointer[nodeState]
+	drains   atomic.Pointer[status.Drains] // They outlast the routers, and are immutable.
+	draining sync.Mutex                    // held only while the drains are replaced
+}
+
+// A nodeState has a node's router, or says why the host serves alone. It is immutable.
+type nodeState struct {
+	router *controlplane.Instance
+	alone  error
+}
+
+// Options are what this module can choose at a node's start, beside the Config. Reconfigure keeps them.
+type Options struct {
+	// Drains hold from the first packet and the first report.
+	Drains status.Drains
+	// PausesTakeovers keeps this host from beginning takeovers, as in a dry run. Only Reload changes that.
+	PausesTakeovers bool
+}
+
+// Start opens a node's first router on a machine, or lets the host serve alone. It fails if the machine blames a setting, or if a
+// required router does not open. The node owns the specification's TUN from now on, even after an error.
+func Start(m platform.Machine, first *spec.Spec, options Options) (*Supervisor, error) {
+	cfg := new(*first)
+	cfg.PausesTakeovers = options.PausesTakeovers
+	s := &Supervisor{
+		machine:      m,
+		awaited:      make(chan struct{}),
+		reconfigured: make(chan struct{}, 1),
+	}
+	s.state.Store(new(nodeState))
+	s.drains.Store(&options.Drains)
+	s.inspector = inspect.New(cfg.ID, s.programCalls.Logger(cfg.Logger), s.findSource)
+	cfg.Logger = s.inspector.Log
+	s.cfg.Store(cfg)
+	r, err := s.openRouter() // on the caller's thread, which decides the network namespace
+	if cfg.RequireRouter && errors.Is(err, native.ErrRouterRunning) && awaitDyingRouter() {
+		r, err = s.openRouter()
+	}
+	if err != nil {
+		// The errors of FindObstacle, such as for a loopback address, also name a field. They are no mistakes, since
+		// the host can still serve alone.
+		isMisconfigured := isMistake(err) && cfg.FindObstacle() == nil
+		if cfg.RequireRouter || isMisconfigured {
+			s.closeTUN()
+			return nil, err
+		}
+		s.serveAlone(err)
+	}
+	s.namespace = native.CurrentNamespace()
+	s.stopped, s.stop = context.WithCancelCause(context.Background())
+	s.startInspector()
+	s.goroutines.Go(s.stopped, func() { s.runRouters(r, err) })
+	context.AfterFunc(s.stopped, s.awaitGoroutines)
+	return s, nil
+}
+
+// isMistake reports whether an error from opening a router blames a field of the Config. A port that is in use does not
+// count, since it may become free.
+func isMistake(err error) bool {
+	_, namesField := errors.AsType[*setting.Error](err)
+	return namesField && !native.IsPortInUse(err)
+}
+
+// Router returns the present router, or why the host serves alone. It never waits. The router may end at any time.
+func (s *Supervisor) Router() (*controlplane.Instance, error) {
+	state := s.state.Load()
+	return state.router, state.alone
+}
+
+// WaitReady polls until a router has a usable peer. It gives up at once if no router is expected, or if the node has stopped.
+func (s *Supervisor) WaitReady(ctx context.Context) error {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, controlplane.FirstReportTimeout+controlplane.JoinPeriods*s.cfg.Load().Period)
+		defer cancel()
+	}
+	for {
+		switch r, why := s.Router(); {
+		case s.stopped.Err() != nil:
+			return context.Cause(s.stopped)
+		case r != nil && r.IsReady():
+			return nil
+		case r == nil && !s.willRetry():
+			return why
+		case r == nil && ctx.Err() != nil:
+			return fmt.Errorf("%w (%w)", why, ctx.Err())
+		case ctx.Err() != nil:
+			return fmt.Errorf("node: no peer is usable: %s (%w)", r.ExplainUnready(), ctx.Err())
+		}
+		cadence.Sleep(ctx, pollInterval)
+	}
+}
+
+// Reconfigure resolves the next specification in the node's network namespace, and keeps it for later routers. If a router
+// runs, it must accept the specification first.
+func (s *Supervisor) Reconfigure(source spec.Source) error {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	if s.stopped.Err() != nil {
+		return errLeft
+	}
+	return s.namespace.Do(func() error {
+		cfg, err := source(s.cfg.Load())
+		if err != nil {
+			return err
+		}
+		if r, _ := s.Router(); r != nil {
+			if err := r.Reconfigure(cfg); err != nil && err != controlplane.ErrEnded {
+				return err
+			}
+		}
+		s.cfg.Store(cfg)
+		cadence.Signal(s.reconfigured)
+		return nil
+	})
+}
+
+// Reload is Reconfigure for the command, whose file also says whether takeovers pause. Both change at once, or neither does.
+func (s *Supervisor) Reload(source spec.Source, pausesTakeovers bool) error {
+	return s.Reconfigure(func(old *spec.Spec) (*spec.Spec, error) {
+		next, err := source(old)
+		if err == nil {
+			next.PausesTakeovers = pausesTakeovers
+		}
+		return next, err
+	})
+}
+
+// Drain replaces the drain of the whole host, and keeps those of single services.
+func (s *Supervisor) Drain(what status.Drain) {
+	s.changeDrains(func(all *status.Drains) { all.Drain = what })
+}
+
+// SetStandalone says that this program is only a router, as the command is, and that the servers are other programs.
+// Close then does not count the UDP sockets of this process as servers that end. "carom status" does not say that the
+// router resets its connections at a stop, since a server's deploy does not close the node.
+func (s *Supervisor) SetStandalone() { s.isStandalone.Store(true) }
+
+// changeDrains edits a copy of the drains, and returns when it holds. A router that this call does not see yet reads the
+// drains before it starts its goroutines. A router that has begun to end ignores them.
+func (s *Supervisor) changeDrains(change func(*status.Drains)) {
+	s.draining.Lock()
+	next := *s.drains.Load()
+	change(&next)
+	s.drains.Store(&next)
+	s.draining.Unlock()
+	if r, _ := s.Router(); r != nil {
+		r.FollowDrains()
+	}
+}
+
+// ID returns this host's ID, which never changes.
+func (s *Supervisor) ID() string { return s.cfg.Load().ID }
+
+// Table returns a load table that follows the node from one router to the next.
+func (s *Supervisor) Table() loadinfo.Table { return &s.table }
+
+// Wait blocks until ctx is done, or the node has stopped and its goroutines have ended. Its only error is the failure of a
+// required router.
+func (s *Supervisor) Wait(ctx context.Context) error {
+	select {
+	case <-ctx.Done():
+		return nil
+	case <-s.awaited:
+		if s.isAbandoned {
+			return nil // Close reports that the router is abandoned.
+		}
+		return s.failure
+	}
+}
+
+// Close stops the node, and waits until its router has ended or is abandoned. Each call returns the same error.
+func (s *Supervisor) Close() error {
+	s.stop(errLeft)
+	<-s.awaited
+	if s.isAbandoned {
+		return errAbandoned
+	}
+	return s.closeErr
+}
+
+// stuckLimit is how long Close waits for a call of one of the program's functions, such as a policy's Pick, before it
+// abandons the router. It may take twice that time to notice such a call.
+const stuckLimit = 1500 * time.Millisecond
+
+var errAbandoned = errors.New("node: the router is abandoned, since a function of the program does not return, such as a " +
+	"policy's Pick or the Logger: the router ends when that function returns, or with the process")
+
+// awaitGoroutines waits for the goroutines of a node that is stopped. carom's own work grows with the flows, and has no
+// time limit. Only a stuck function of the program ends the wait.
+func (s *Supervisor) awaitGoroutines() {
+	defer close(s.awaited)
+	done := make(chan struct{})
+	new(panics.Group).Go(s.stopped, func() { // Nobody waits for the group, since it may never end.
+		defer close(done)
+		s.goroutines.Wait()
+	})
+	s.isAbandoned = s.programCalls.Await(done, stuckLimit) != nil
+}

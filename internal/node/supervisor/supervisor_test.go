@@ -1,0 +1,288 @@
+package supervisor
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/node/spec/spectest"
+	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/util/setting"
+)
+
+var errBroken = errors.New("the machine is broken")
+
+// A fakeMachine opens parts that carry no packets, or fails to.
+type fakeMachine struct {
+	mu       sync.Mutex
+	failures []error     // the results of the next attempts; the attempts after them succeed
+	attempts []time.Time // when OpenParts was called
+	device   *idleDevice // that of the latest router
+}
+
+// fail sets the results of the next attempts.
+func (m *fakeMachine) fail(failures ...error) *fakeMachine {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.failures = failures
+	return m
+}
+
+// OpenParts treats the program's TUN as native.Machine does: the parts own it, and a closed one is a mistake.
+func (m *fakeMachine) OpenParts(cfg *spec.Spec) (platform.Parts, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.attempts = append(m.attempts, time.Now())
+	if len(m.failures) > 0 {
+		err := m.failures[0]
+		m.failures = m.failures[1:]
+		return platform.Parts{}, err
+	}
+	if tun, isGiven := cfg.TUN.(*fakeTUN); isGiven && tun.closes.Load() > 0 {
+		return platform.Parts{}, setting.Within("TUN", os.ErrClosed)
+	}
+	m.device = &idleDevice{closed: make(chan struct{})}
+	return platform.Parts{
+		Device: m.device, Replies: m.device, Tunnel: m.device, Reports: m.device,
+		Listener: dprtest.Listen(netip.AddrPort{}), Dial: dialNothing, Lock: cfg.TUN,
+	}, nil
+}
+
+// breakRouter makes the running router fail.
+func (m *fakeMachine) breakRouter() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.device.Close()
+}
+
+// pauses returns the times between the attempts.
+func (m *fakeMachine) pauses() (list []time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for i := 1; i < len(m.attempts); i++ {
+		list = append(list, m.attempts[i].Sub(m.attempts[i-1]))
+	}
+	return list
+}
+
+// An idleDevice is a device, a tunnel and a socket for reports. It receives nothing.
+type idleDevice struct {
+	closed  chan struct{}
+	closing sync.Once
+}
+
+func (d *idleDevice) Read([]dpr.Packet) (int, error) {
+	<-d.closed
+	return 0, os.ErrClosed
+}
+
+func (d *idleDevice) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+	<-d.closed
+	return 0, netip.AddrPort{}, net.ErrClosed
+}
+
+func (d *idleDevice) Close() error {
+	d.closing.Do(func() { close(d.closed) })
+	return nil
+}
+
+func (*idleDevice) Write(pkts []dpr.Packet) (int, error)                       { return len(pkts), nil }
+func (*idleDevice) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
+func (*idleDevice) SetPeers([]dpr.Peer) error                                  { return nil }
+func (*idleDevice) SetKeys(...string) error                                    { return nil }
+func (*idleDevice) HandleMessages(func(dpr.PeerID, []byte))                    {}
+func (*idleDevice) WriteMessages([]gue.Message)                                {}
+func (*idleDevice) PollMessages() bool                                         { return true }
+func (*idleDevice) Stats() gue.Stats                                           { return gue.Stats{} }
+
+func dialNothing(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }
+
+// A fakeTUN counts how often it is closed.
+type fakeTUN struct {
+	io.ReadWriter
+	closes atomic.Int32
+}
+
+func (*fakeTUN) Name() string { return "tun0" }
+
+func (t *fakeTUN) Close() error {
+	t.closes.Add(1)
+	return nil
+}
+
+func newSpec() *spec.Spec {
+	cfg := spectest.Complete(spectest.Host())
+	cfg.MaxFlows = 1024
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	return cfg
+}
+
+// unchanged is the source of a reload that changes nothing.
+func unchanged(old *spec.Spec) (*spec.Spec, error) { return new(*old), nil }
+
+// withNode runs a test on a fake clock, with a node that has made its first attempt at a router.
+func withNode(t *testing.T, m *fakeMachine, cfg *spec.Spec, test func(*testing.T, *Supervisor)) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := Start(m, cfg, Options{})
+		require.NoError(t, err)
+		defer s.Close()
+		test(t, s)
+	})
+}
+
+// whyAloneAfter lets time pass, and returns why the host then serves alone, or nil if it has a router.
+func whyAloneAfter(s *Supervisor, d time.Duration) error {
+	time.Sleep(d)
+	synctest.Wait()
+	_, alone := s.Router()
+	return alone
+}
+
+func TestPausesGrowAfterARouterHasFailed(t *testing.T) {
+	m := new(fakeMachine)
+	withNode(t, m, newSpec(), func(t *testing.T, s *Supervisor) {
+		m.fail(slices.Repeat([]error{errBroken}, 8)...).breakRouter()
+		require.ErrorContains(t, whyAloneAfter(s, 0), "the router has failed")
+		require.ErrorIs(t, whyAloneAfter(s, time.Minute), errBroken)
+		require.NoError(t, whyAloneAfter(s, 2*time.Minute))
+		want := []time.Duration{minPause, 2 * minPause, 4 * minPause, 8 * minPause, 16 * minPause, 32 * minPause, 64 * minPause, maxPause, maxPause}
+		require.Equal(t, want, m.pauses())
+
+		m.breakRouter()
+		require.NoError(t, whyAloneAfter(s, minPause), "a router that has run for long is replaced soon")
+	})
+}
+
+// A host that cannot run a router at all, such as a laptop, must not load a datapath twice a minute.
+func TestAFirstFailureWaitsForAReload(t *testing.T) {
+	m := new(fakeMachine).fail(errBroken)
+	withNode(t, m, newSpec(), func(t *testing.T, s *Supervisor) {
+		require.ErrorIs(t, s.WaitReady(t.Context()), errBroken)
+		require.ErrorIs(t, whyAloneAfter(s, time.Hour), errBroken)
+		require.NoError(t, s.Reconfigure(unchanged))
+		require.NoError(t, whyAloneAfter(s, 0))
+	})
+}
+
+func TestAMissingAddressIsLookedForAgain(t *testing.T) {
+	errNoRoute := errors.New("there is no default route")
+	var hasAddr atomic.Bool
+	cfg := newSpec()
+	cfg.AddrErr = errNoRoute
+	cfg.Source = func(old *spec.Spec) (*spec.Spec, error) {
+		next := *old
+		if hasAddr.Load() {
+			next.AddrErr = nil
+		}
+		return &next, nil
+	}
+	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+		require.ErrorIs(t, whyAloneAfter(s, time.Minute), errNoRoute)
+		hasAddr.Store(true)
+		require.NoError(t, whyAloneAfter(s, addrInterval))
+	})
+}
+
+func TestWhenAStartFails(t *testing.T) {
+	for name, tt := range map[string]struct {
+		failure    error
+		isRequired bool
+	}{
+		"the machine blames a setting": {failure: setting.Errorf("Interface", "does not exist")},
+		"a required router":            {failure: errBroken, isRequired: true},
+	} {
+		tun := new(fakeTUN)
+		cfg := newSpec()
+		cfg.TUN = tun
+		cfg.RequireRouter = tt.isRequired
+		_, err := Start(new(fakeMachine).fail(tt.failure), cfg, Options{})
+		require.ErrorIs(t, err, tt.failure, name)
+		require.EqualValues(t, 1, tun.closes.Load(), name)
+	}
+}
+
+func TestARequiredRouterIsNotReplaced(t *testing.T) {
+	m := new(fakeMachine)
+	cfg := newSpec()
+	cfg.RequireRouter = true
+	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+		m.breakRouter()
+		failure := s.Wait(t.Context())
+		require.Error(t, failure)
+		require.ErrorIs(t, whyAloneAfter(s, time.Hour), errLeft)
+		require.Empty(t, m.pauses())
+	})
+}
+
+func TestCloseEndsTheRetries(t *testing.T) {
+	m := new(fakeMachine)
+	withNode(t, m, newSpec(), func(t *testing.T, s *Supervisor) {
+		m.breakRouter()
+		require.Error(t, whyAloneAfter(s, 0))
+		require.NoError(t, s.Close())
+		require.ErrorIs(t, whyAloneAfter(s, time.Hour), net.ErrClosed)
+		require.ErrorIs(t, s.WaitReady(t.Context()), net.ErrClosed)
+		require.Empty(t, m.pauses())
+	})
+}
+
+// In an upgrade, the new program waits for the old router to end. Nobody would reload it after a failure that passes.
+func TestRetriesGoOnAfterAnotherRouterHasEnded(t *testing.T) {
+	if native.IsRouterRunning() {
+		t.Skip("this machine has a router, whose end the node would wait for")
+	}
+	m := new(fakeMachine).fail(native.ErrRouterRunning, errBroken)
+	withNode(t, m, newSpec(), func(t *testing.T, s *Supervisor) {
+		require.ErrorIs(t, whyAloneAfter(s, pollInterval), errBroken)
+		require.NoError(t, whyAloneAfter(s, maxPause))
+	})
+}
+
+func TestWaitReadyReturnsTheFailureOfARequiredRouter(t *testing.T) {
+	m := new(fakeMachine)
+	cfg := newSpec()
+	cfg.RequireRouter = true
+	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+		m.breakRouter()
+		unready := s.WaitReady(t.Context())
+		require.ErrorIs(t, unready, s.Wait(t.Context()))
+	})
+}
+
+// A slowTUN takes a minute to close.
+type slowTUN struct{ fakeTUN }
+
+func (*slowTUN) Close() error {
+	time.Sleep(time.Minute)
+	return nil
+}
+
+func TestWaitKeepsItsDeadlineDuringAClose(t *testing.T) {
+	cfg := newSpec()
+	cfg.TUN = new(slowTUN)
+	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+		go s.Close()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		began := time.Now()
+		require.NoError(t, s.Wait(ctx))
+		require.Equal(t, time.Second, time.Since(began))
+	})
+}
