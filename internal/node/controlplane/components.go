@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
-	"github.com/carom-dpr/carom/internal/flow/tuning"
+	"github.com/carom-dpr/carom/internal/flow"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -151,7 +151,7 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 func fetchAddrs(s *spec.Spec, parts *platform.Parts, standby *takeover.Standby, programCalls *callback.Watch) error {
 	holds := make(map[netip.Addr]time.Time)
 	for _, a := range s.FrontendAddrs() {
-		holds[a] = time.Now().Add(tuning.MaxHold) // FetchAddrs gives up earlier.
+		holds[a] = time.Now().Add(flow.MaxHold) // FetchAddrs gives up earlier.
 	}
 	held := datapath.State{Services: s.Endpoints(), Keys: s.Keyring.Signers(), Settings: datapath.Settings{Timeouts: s.Timeouts, Holds: holds}}
 	if err := parts.Datapath.Apply(held); err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/flow/tuning"
+	"github.com/carom-dpr/carom/internal/flow"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
@@ -26,7 +26,7 @@ func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
 			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: policy}}
 			require.NoError(t, n.Reload(cfg))
 			join(n)
-			time.Sleep(tuning.SessionLearningTime)
+			time.Sleep(flow.SessionLearningTime)
 			n.Refresh()
 
 			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: policy}}
@@ -59,7 +59,7 @@ func TestReloadRewritesTheCheckpoint(t *testing.T) {
 		cfg.Services = []spec.Service{mail, dns}
 		require.NoError(t, n.Reload(cfg))
 		require.Equal(t, []string{"mail"}, saved(), "the sessions of dns are not known yet")
-		time.Sleep(tuning.SessionLearningTime)
+		time.Sleep(flow.SessionLearningTime)
 		n.Refresh()
 		require.Equal(t, []string{"mail", "dns"}, saved())
 

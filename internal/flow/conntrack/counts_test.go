@@ -1,4 +1,4 @@
-package flowcount
+package conntrack
 
 import (
 	"testing"
@@ -10,7 +10,7 @@ import (
 
 // A thousand connections a second fill 32 bits in 50 days.
 func TestTotalsDoNotWrap(t *testing.T) {
-	s := &Service{Local: Host{OffloadCounters: new(control.OffloadCounters)}}
+	s := &ServiceCounts{Local: HostCounts{OffloadCounters: new(control.OffloadCounters)}}
 	for range 2 {
 		s.Local.QuotaUsed.Add(1 << 31)
 		s.Local.PortReuses.Add(1 << 31)

@@ -1,6 +1,4 @@
-// Package udpflow has the rules by which UDP flows expire. Nothing tells a router that such a flow has ended, so these
-// rules stand in for that, for the engine's table and for both of BPF's. The tables only store the facts.
-package udpflow
+package expiry
 
 import (
 	"time"
@@ -8,21 +6,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 )
 
-// QueryPause is the silence after which a request starts the count of an answered flow's datagrams anew. Resolvers use
-// their ports again.
-const QueryPause = 2 * time.Second
-
-// AnswerTime is how long after its last datagram a host expects answers in a flow that it has begun. A resolver waits as
-// long.
-const AnswerTime = 5 * time.Second
-
-// StateOf returns the state of a UDP flow, given how many of its datagrams have passed the entry host.
-func StateOf(datagrams int) flowstate.State {
-	if datagrams > 1 {
-		return flowstate.UDPFlow
-	}
-	return flowstate.UDPNew
-}
+// Nothing tells a router that a UDP flow has ended. The rules in this file stand in for that, for the engine's table and
+// for both of BPF's. The tables only store the facts.
 
 // MaxLastingUDP returns how many UDP flows may be lasting in a table that also has so many TCP flows. A lasting flow has
 // the timeout of UDPFlow, and never gives way to another. All further ones are treated as UDPNew.
@@ -44,11 +29,11 @@ func RoomToLast(limit int, isSession bool) int {
 	return (limit + 1) / 2
 }
 
-// Timeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
-type Timeouts struct{ New, Flow time.Duration }
+// UDPTimeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
+type UDPTimeouts struct{ New, Flow time.Duration }
 
-// Facts are what a table knows about a UDP flow.
-type Facts struct {
+// UDPFacts are what a table knows about a UDP flow.
+type UDPFacts struct {
 	State flowstate.State
 	// Idle is the time since its last datagram.
 	Idle time.Duration
@@ -56,21 +41,11 @@ type Facts struct {
 	Unreplied bool
 }
 
-// A Fate is what becomes of an idle UDP flow.
-type Fate uint8
-
-// The fates of a UDP flow.
-const (
-	Keep    Fate = iota
-	Uncount      // it keeps its host, but is no load until it sends again
-	Expire
-)
-
-// Review returns a flow's fate, and how much longer the flow must be idle until its fate changes.
+// Review returns what becomes of an idle flow, and how much longer the flow must be idle until that changes.
 //
 // Anybody can send datagrams that no server answers. Such a flow keeps its host like any other, as a syslog sender
 // needs. But it costs the server nothing while it is silent.
-func (t Timeouts) Review(f Facts) (_ Fate, changesIn time.Duration) {
+func (t UDPTimeouts) Review(f UDPFacts) (_ Action, changesIn time.Duration) {
 	timeout := t.New
 	if f.State == flowstate.UDPFlow {
 		timeout = t.Flow
@@ -88,7 +63,7 @@ func (t Timeouts) Review(f Facts) (_ Fate, changesIn time.Duration) {
 
 // WithTimeLeft returns the state and the idle time of a flow that expires after some more silence. That is all that
 // the kernel's sets tell the next router. A flow near its end passes for a new one, until its next datagram.
-func (t Timeouts) WithTimeLeft(left time.Duration) (_ flowstate.State, idle time.Duration) {
+func (t UDPTimeouts) WithTimeLeft(left time.Duration) (_ flowstate.State, idle time.Duration) {
 	if left <= t.New {
 		return flowstate.UDPNew, t.New - left
 	}
