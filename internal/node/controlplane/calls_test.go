@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
-	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 var (
@@ -147,7 +147,7 @@ func TestRetirementIsAcceptedOnlyIfItHolds(t *testing.T) {
 			}
 			time.Sleep(time.Second) // The host that retires has stopped its router.
 
-			err := a.channel.Call(t.Context(), listAlive(a.state.Load().cluster)[0], native.PathRetire, nil, nil)
+			err := a.channel.Call(t.Context(), listAlive(a.state.Load().cluster)[0], platform.PathRetire, nil, nil)
 			require.Equal(t, hasEnded, err != nil, err)
 			require.Equal(t, !hasEnded, b.state.Load().cluster.Peer("a").State == cluster.Left)
 		})

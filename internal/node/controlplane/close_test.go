@@ -18,9 +18,11 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/door"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
@@ -29,9 +31,14 @@ import (
 )
 
 // A machineWithParts has the parts for one router, and no servers.
-type machineWithParts struct{ parts platform.Parts }
+type machineWithParts struct {
+	inmem.Simulated
+	parts platform.Parts
+}
 
-func (m machineWithParts) OpenParts(*spec.Spec) (platform.Parts, error) { return m.parts, nil }
+func (m machineWithParts) OpenParts(*spec.Spec, *resolve.Cache) (platform.Parts, error) {
+	return m.parts, nil
+}
 
 // A slowDatapath takes some time to reset its connections, and to close.
 type slowDatapath struct {

@@ -28,10 +28,10 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/notices"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/platform/native"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/callback"
 	"github.com/carom-dpr/carom/internal/util/setting"
@@ -45,6 +45,8 @@ type Owner struct {
 	ProgramCalls *callback.Watch
 	// Drains has the latest drains.
 	Drains latest[status.Drains]
+	// PeerNames has the addresses of the names in Peers.
+	PeerNames *resolve.Cache
 	// IsStandalone reports whether all servers are other programs.
 	IsStandalone func() bool
 }
@@ -100,7 +102,7 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 		parts.Network = network.NopStack{}
 	}
 	engine, err := parts.Datapath.NewEngine(dpr.Config{
-		Services: cfg.Endpoints(),
+		Services: cfg.Endpoints(nil),
 		Seed:     cfg.HashSeed(),
 		MaxFlows: cfg.MaxFlows,
 		Timeouts: cfg.Timeouts,
@@ -150,16 +152,16 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 // So the datapath first begins the hold that the router keeps up until its first sync.
 func fetchAddrs(s *spec.Spec, parts *platform.Parts, standby *takeover.Standby, programCalls *callback.Watch) error {
 	holds := make(map[netip.Addr]time.Time)
-	for _, a := range s.FrontendAddrs() {
+	for _, a := range s.FrontendAddrs(nil) {
 		holds[a] = time.Now().Add(flow.MaxHold) // FetchAddrs gives up earlier.
 	}
-	held := datapath.State{Services: s.Endpoints(), Keys: s.Keyring.Signers(), Settings: datapath.Settings{Timeouts: s.Timeouts, Holds: holds}}
+	held := datapath.State{Services: s.Endpoints(nil), Keys: s.Keyring.Signers(), Settings: datapath.Settings{Timeouts: s.Timeouts, Holds: holds}}
 	if err := parts.Datapath.Apply(held); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Services", err))
 	}
 	defer programCalls.Begin().End()        // Node.Close need not wait for this.
 	silent := slog.New(slog.DiscardHandler) // The router logs the missing addresses when it looks for them itself.
-	standby.FetchAddrs(new(frontends.Own).Next(s.Addresses(), parts.Network, silent))
+	standby.FetchAddrs(new(frontends.Own).Next(s.Addresses(nil), parts.Network, silent))
 	return nil
 }
 
@@ -217,15 +219,15 @@ func (c *components) init(mux *http.ServeMux) (err error) {
 	if err := c.table.SetSelf(reports.Self{Cluster: c.cfg.Cluster, ID: c.cfg.ID, Incarnation: c.incarnation}); err != nil {
 		return err
 	}
-	c.transport, err = c.cfg.OpenTransport(c.table, reportSocket{c.parts.Reports, c.state})
+	c.transport, err = platform.OpenTransport(c.cfg, c.owner.PeerNames, c.table, reportSocket{c.parts.Reports, c.state})
 	return err
 }
 
 // dialPeer connects to a peer's control channel, and tells the prober how long the handshake has taken.
 func (c *components) dialPeer(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	conn, err := c.parts.Dial(ctx, to)
-	if socket, ok := conn.(*net.TCPConn); ok {
-		c.prober.RecordHandshake(to, native.KernelRoundTrip(socket))
+	if socket, ok := conn.(*net.TCPConn); ok && c.parts.RoundTrip != nil {
+		c.prober.RecordHandshake(to, c.parts.RoundTrip(socket))
 	}
 	return conn, err
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
@@ -213,7 +213,7 @@ func (f *fleet) notifyPeers(h *fleetHost) {
 	defer channel.Close()
 	for _, peer := range f.running() {
 		to := rpc.Target{ID: peer.id, Addr: netip.AddrPortFrom(peer.addr, gue.Port)}
-		require.NoError(f.t, channel.Call(h.countingCalls(), to, native.PathRetire, nil, nil))
+		require.NoError(f.t, channel.Call(h.countingCalls(), to, platform.PathRetire, nil, nil))
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
 	"github.com/carom-dpr/carom/internal/node/wiring"
@@ -25,7 +26,7 @@ type Router struct {
 func newOwner() Owner {
 	var none atomic.Pointer[status.Drains]
 	none.Store(new(status.Drains))
-	return Owner{ProgramCalls: new(callback.Watch), Drains: &none, IsStandalone: func() bool { return false }}
+	return Owner{ProgramCalls: new(callback.Watch), Drains: &none, PeerNames: new(resolve.Cache), IsStandalone: func() bool { return false }}
 }
 
 // NewRouter returns a router on the parts, which has yet to run.

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
 	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/callback"
@@ -209,13 +210,13 @@ func (c commander) tell(command func(*loop)) {
 	})
 }
 
-// Reconfigure makes cfg the specification, or leaves the old one in effect. It does the slow work on the caller's goroutine:
+// Reconfigure replaces the specification, or leaves the old one in effect. It does the slow work on the caller's goroutine:
 // it looks up the peers' names, and reads the flows. Only then does it stop the loop.
 func (r *Instance) Reconfigure(cfg *spec.Spec) error {
 	if err := cfg.FindObstacle(); err != nil {
 		return err
 	}
-	cfg.ResolvePeerNames(context.Background(), spec.ResolveTimeout)
+	platform.ResolvePeerNames(context.Background(), cfg, r.owner.PeerNames, platform.ResolveTimeout)
 	if err := r.validateReplacements(r.state.Load(), cfg); err != nil {
 		return err
 	}
@@ -279,10 +280,10 @@ func (r *Instance) followHealth(ctx context.Context) error {
 // followPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
 func (r *Instance) followPeerNames(ctx context.Context) error {
 	for {
-		r.state.Load().spec.ResolvePeerNames(ctx, resolve.Interval)
+		platform.ResolvePeerNames(ctx, r.state.Load().spec, r.owner.PeerNames, resolve.Interval)
 		err := r.do(ctx, func(l *loop) error {
 			s := l.state.Load().spec
-			s.Resolver.Retain(s.PeerNames())
+			r.owner.PeerNames.Retain(s.PeerNames())
 			return l.setTargets(s)
 		})
 		if err != nil || !cadence.Sleep(ctx, resolve.Interval) {

@@ -113,7 +113,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 			require.Equal(t, drain.NoRedirects, policy.last == nil)
 		}
 		usable := func() bool {
-			require.NoError(t, n.loop.replaceSpec(cfg, cfg))
+			require.NoError(t, n.loop.replaceSpec(revision{spec: cfg}, revision{spec: cfg}))
 			return policy.last.Hosts[1].Flags&lb.Unhealthy == 0
 		}
 		for seq := range uint64(10) { // until the peer has joined
@@ -144,7 +144,7 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 		cfg.MaxFlows, cfg.Services[0].Addrs, n.transport = n.cfg.MaxFlows, ips("2001:db8::1"), reports
 		require.NoError(t, n.Reload(cfg), "the sources for NAT stay")
 		require.Same(t, n.cfg.Logger, n.state.Load().spec.Logger)
-		require.Empty(t, n.state.Load().spec.FormerServices, "the old address had no connections")
+		require.Empty(t, n.state.Load().formerServices, "the old address had no connections")
 		require.NotNil(t, reports.keys)
 		cfg.Services[0].Proto = dpr.UDP
 		require.ErrorContains(t, n.Reload(cfg), "give it another name")
@@ -306,32 +306,32 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 			old.Services[0], {Proto: dpr.UDP, Ports: spectest.Ports(80, 80), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(81, 81), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: ips("192.0.2.7")},
 		} {
 			require.NoError(t, n.validateReplacement(&old.Services[0], &s, st))
-			next := n.nextSpec(old, &spec.Spec{Services: []spec.Service{s}})
-			require.Len(t, next.FormerServices, min(i, 1))
-			require.Contains(t, next.FrontendAddrs(), own[0])
+			next := n.nextRevision(st.revision, &spec.Spec{Services: []spec.Service{s}})
+			require.Len(t, next.formerServices, min(i, 1))
+			require.Contains(t, next.frontendAddrs(), own[0])
 		}
-		next := n.nextSpec(old, new(spec.Spec))
-		n.loop.publish(func(st *loopState) { st.spec = next })
+		next := n.nextRevision(st.revision, new(spec.Spec))
+		n.loop.publish(func(st *loopState) { st.revision = next })
 		n.loop.dropUnused()
-		kept := n.state.Load().spec
-		require.Equal(t, old.Services, kept.FormerServices)
+		kept := n.state.Load()
+		require.Equal(t, old.Services, kept.formerServices)
 		n.loop.dropUnused()
-		require.Same(t, kept, n.state.Load().spec)
+		require.Same(t, kept, n.state.Load())
 	})
 }
 
 // A router has forgotten the clients that were idle for longer than its former persistence.
 func TestALongerPersistenceMustBeLearntAgain(t *testing.T) {
 	now := time.Now()
-	s := new(spec.Spec)
-	s.BindsSince = map[string]time.Time{"old": now.Add(-24 * time.Hour), "young": now.Add(-time.Minute)}
-	s.Services = []spec.Service{{Name: "old", Persistence: 5 * time.Minute}, {Name: "young", Persistence: 5 * time.Minute}, {Name: "plain"}}
+	old := revision{spec: new(spec.Spec)}
+	old.bindsSince = map[string]time.Time{"old": now.Add(-24 * time.Hour), "young": now.Add(-time.Minute)}
+	old.spec.Services = []spec.Service{{Name: "old", Persistence: 5 * time.Minute}, {Name: "young", Persistence: 5 * time.Minute}, {Name: "plain"}}
 	var next []spec.Service
 	for _, name := range []string{"old", "young", "plain", "new"} {
 		next = append(next, spec.Service{Name: name, Persistence: 5 * time.Hour})
 	}
 	want := map[string]time.Time{"old": now.Add(-5 * time.Minute), "young": now.Add(-time.Minute), "plain": now, "new": now}
-	require.Equal(t, want, listBindsSince(s, next, now))
+	require.Equal(t, want, listBindsSince(old, next, now))
 }
 
 func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
@@ -357,7 +357,7 @@ func TestPeerNames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var answer atomic.Pointer[[]netip.Addr]
 		n := new(stub).node(t)
-		n.cfg.Resolver.Lookup = func(_ context.Context, network, name string) ([]netip.Addr, error) {
+		n.owner.PeerNames.Lookup = func(_ context.Context, network, name string) ([]netip.Addr, error) {
 			if addrs := answer.Load(); addrs != nil && network+" "+name == "ip4 www.example.org" {
 				return *addrs, nil
 			}

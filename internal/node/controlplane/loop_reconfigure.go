@@ -46,11 +46,11 @@ func (l *loop) retire(host string) {
 	l.runRound(cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
-// reconfigure makes cfg the configuration, or leaves the old one in effect. cfg has passed validateReplacements.
+// reconfigure replaces the specification, or leaves the old one in effect. The new one has passed validateReplacements.
 func (l *loop) reconfigure(cfg *spec.Spec) error {
-	old := l.state.Load().spec
-	next := l.nextSpec(old, cfg)
-	undoLearning, isLearning := l.pickers.StartLearning(old, next)
+	old := l.state.Load().revision
+	next := l.nextRevision(old, cfg)
+	undoLearning, isLearning := l.pickers.StartLearning(old.spec, old.endpoints(), cfg)
 	if isLearning {
 		// A service that only gets another port has a picker already, which would redirect that port's sessions.
 		l.updatePickers()
@@ -63,24 +63,24 @@ func (l *loop) reconfigure(cfg *spec.Spec) error {
 		}
 		return err
 	}
-	next.WarnOfUnbalancedAddrs(l.parts.Network, old.ListUnbalancedAddrs(l.parts.Network))
+	cfg.WarnOfUnbalancedAddrs(l.parts.Network, old.spec.ListUnbalancedAddrs(l.parts.Network))
 	return nil
 }
 
 // replaceSpec applies the next specification, and rebuilds the pickers. If any part rejects the next
 // specification, it applies the old one again, and returns the error.
-func (l *loop) replaceSpec(old, next *spec.Spec) error {
+func (l *loop) replaceSpec(old, next revision) error {
 	// Endpoints are checked only if they change: an address that this host has lost must not block other changes.
-	if !reflect.DeepEqual(next.Endpoints(), old.Endpoints()) {
-		for _, s := range next.Endpoints() {
+	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) {
+		for _, s := range next.endpoints() {
 			if err := l.parts.Network.CheckServices([]dpr.Service{s}); err != nil {
-				return fmt.Errorf("node: %w", setting.Within(serviceField(next, s.Name), err))
+				return fmt.Errorf("node: %w", setting.Within(serviceField(next.spec, s.Name), err))
 			}
 		}
 	}
-	l.parts.Network.SetFrontends(next.FrontendAddrs())
+	l.parts.Network.SetFrontends(next.frontendAddrs())
 	if err := l.applySpec(next); err != nil {
-		l.parts.Network.SetFrontends(old.FrontendAddrs())
+		l.parts.Network.SetFrontends(old.frontendAddrs())
 		return errors.Join(err, l.applySpec(old))
 	}
 	l.updatePickers()
@@ -101,10 +101,11 @@ func serviceField(c *spec.Spec, service string) string {
 //
 // It must reach the kernel only through the parts, since the loop's thread may be in another network namespace. That is
 // so in every test with real hosts, such as TestNoServices.
-func (l *loop) applySpec(s *spec.Spec) (err error) {
+func (l *loop) applySpec(next revision) (err error) {
+	s := next.spec
 	draft := *l.state.Load()
-	draft.spec = s
-	draft.own = draft.own.Next(s.Addresses(), l.parts.Network, l.cfg.Logger)
+	draft.revision = next
+	draft.own = draft.own.Next(s.Addresses(next.formerServices), l.parts.Network, l.cfg.Logger)
 	draft.noTakeover = l.reporter.whyNoTakeover(&draft)
 	if draft.applied, err = l.wireDraft(&draft, wiring.Peers); err != nil {
 		return err
@@ -156,15 +157,15 @@ func (l *loop) setKeys(s *spec.Spec) error {
 
 // dropUnused drops the removed services whose last connection has ended.
 func (l *loop) dropUnused() {
-	old := l.state.Load().spec
-	if len(old.FormerServices) == 0 {
+	old := l.state.Load().revision
+	if len(old.formerServices) == 0 {
 		return
 	}
 	l.engine.Control().Load.Refresh(time.Now())
 	isUnused := func(s spec.Service) bool { return !l.hasConns(s.Name) }
-	next := new(*old)
-	next.FormerServices = slices.DeleteFunc(slices.Clone(old.FormerServices), isUnused)
-	if len(next.FormerServices) == len(old.FormerServices) {
+	next := old
+	next.formerServices = slices.DeleteFunc(slices.Clone(old.formerServices), isUnused)
+	if len(next.formerServices) == len(old.formerServices) {
 		return
 	}
 	if err := l.replaceSpec(old, next); err != nil {
@@ -172,46 +173,45 @@ func (l *loop) dropUnused() {
 	}
 }
 
-// nextSpec returns the specification that replaces old when cfg takes effect. A service that loses an address or a port while
-// it has connections is kept in FormerServices.
-func (c *components) nextSpec(old, cfg *spec.Spec) *spec.Spec {
-	next := new(*cfg)
-	next.History = spec.History{ReconfiguredAt: time.Now(), DirectSince: old.DirectSince}
-	if !maps.EqualFunc(listDirect(next), listDirect(old), slices.Equal) {
-		next.DirectSince = time.Now().Add(rolloutTime)
+// nextRevision returns what replaces old when a specification takes effect. A service that loses an address or a port while
+// it has connections is kept in formerServices.
+func (c *components) nextRevision(old revision, cfg *spec.Spec) revision {
+	next := revision{spec: cfg, reconfiguredAt: time.Now(), directSince: old.directSince}
+	if !maps.EqualFunc(listDirect(cfg), listDirect(old.spec), slices.Equal) {
+		next.directSince = time.Now().Add(rolloutTime)
 	}
-	next.BindsSince = listBindsSince(old, cfg.Services, time.Now())
+	next.bindsSince = listBindsSince(old, cfg.Services, time.Now())
 	c.engine.Control().Load.Refresh(time.Now())
-	for _, was := range slices.Concat(old.FormerServices, old.Services) {
-		losesEndpoints := len(was.EndpointsNotIn(next.Endpoints())) > 0
+	for _, was := range slices.Concat(old.formerServices, old.spec.Services) {
+		losesEndpoints := len(was.EndpointsNotIn(next.endpoints())) > 0
 		if losesEndpoints && c.hasConns(was.Name) {
-			next.FormerServices = append(next.FormerServices, was)
+			next.formerServices = append(next.formerServices, was)
 		}
 	}
 	return next
 }
 
-// listBindsSince returns the value of BindsSince for the specification that replaces s and has the given services. The
-// bindings of s reach back at most as far as its Persistence, which is zero for a service that is new or had none.
-func listBindsSince(s *spec.Spec, services []spec.Service, now time.Time) map[string]time.Time {
+// listBindsSince returns the value of bindsSince for the revision that replaces old and has the given services. The
+// bindings of old reach back at most as far as its Persistence, which is zero for a service that is new or had none.
+func listBindsSince(old revision, services []spec.Service, now time.Time) map[string]time.Time {
 	since := make(map[string]time.Time)
 	for _, next := range services {
 		since[next.Name] = now
 	}
-	for _, was := range s.Services {
+	for _, was := range old.spec.Services {
 		since[was.Name] = now.Add(-was.Persistence)
-		if began := s.BindsSince[was.Name]; began.After(since[was.Name]) {
+		if began := old.bindsSince[was.Name]; began.After(since[was.Name]) {
 			since[was.Name] = began
 		}
 	}
 	return since
 }
 
-// validateReplacements returns an error if a service of cfg would break connections of a present or former one. It may read
+// validateReplacements returns an error if a service of a specification would break connections of a present or former one. It may read
 // all flows, so the loop must not call it.
 func (c *components) validateReplacements(st *loopState, cfg *spec.Spec) error {
 	c.engine.Control().Load.Refresh(time.Now())
-	for _, was := range slices.Concat(st.spec.FormerServices, st.spec.Services) {
+	for _, was := range slices.Concat(st.formerServices, st.spec.Services) {
 		for i := range cfg.Services {
 			if err := c.validateReplacement(&was, &cfg.Services[i], st); err != nil {
 				return fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
@@ -302,13 +302,12 @@ func (l *loop) setTargets(s *spec.Spec) error {
 		return g.SetSeeds(s.Peers)
 	}
 	if b, ok := l.transport.(*reports.Broadcaster); ok && s.Transport == nil {
-		return b.SetTargets(s.ReportTargets())
+		return b.SetTargets(s.ReportTargets(l.owner.PeerNames))
 	}
 	return nil
 }
 
-// rolloutTime is how long after a reload that changes the direct clients all hosts are assumed to have the new list; see
-// spec.History.
+// rolloutTime is how long after a reload that changes the direct clients all hosts are assumed to have the new list.
 const rolloutTime = time.Minute
 
 // listDirect returns the direct clients of each service that has some.

@@ -180,7 +180,7 @@ func TestDirectClientsMoveToAnotherService(t *testing.T) {
 				{Name: "mail", Ports: spectest.Ports(25, 25), Direct: ofMail},
 			}
 			require.NoError(t, n.Reload(cfg))
-			return n.state.Load().spec.DirectSince
+			return n.state.Load().directSince
 		}
 		require.Zero(t, reload(nil, nil))
 		first := reload(monitors, nil)

@@ -11,7 +11,7 @@ import (
 // as a reload would.
 func (l *loop) prepare() error {
 	first := l.state.Load().spec
-	own := new(frontends.Own).Next(first.Addresses(), l.parts.Network, l.cfg.Logger)
+	own := new(frontends.Own).Next(first.Addresses(nil), l.parts.Network, l.cfg.Logger)
 	l.publish(func(st *loopState) {
 		st.applied = l.wiring.Applied()
 		st.own = own
@@ -27,7 +27,7 @@ func (l *loop) prepare() error {
 	summary := l.pickers.Inherit(first, inherited.Endpoints, l.parts.Datapath.InheritedWait)
 	l.publish(func(st *loopState) { st.Summary = summary })
 
-	if err := l.applySpec(first); err != nil {
+	if err := l.applySpec(revision{spec: first}); err != nil {
 		return err
 	}
 	// The engine gets its constraints before the first packet. Without them it would serve the clients that should wait,

@@ -50,7 +50,7 @@ func (l *loop) resetRedirected(ctx context.Context) (ended int) {
 
 	// This host acts as if all peers were gone, and so resets the connections at all of their frontends. A client of its
 	// own frontends is translated, too, if it has got another port.
-	frontends := l.state.Load().spec.FrontendAddrs()
+	frontends := l.state.Load().frontendAddrs()
 	for _, peer := range l.state.Load().applied.Peers {
 		frontends = append(frontends, peer.Frontends...)
 	}

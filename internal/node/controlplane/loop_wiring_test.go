@@ -282,7 +282,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		} {
 			next := new(*n.cfg)
 			spoil(next)
-			require.ErrorContains(t, n.loop.applySpec(next), want)
+			require.ErrorContains(t, n.loop.applySpec(revision{spec: next}), want)
 		}
 		n.parts.Tunnel = keylessTunnel{}
 		require.ErrorIs(t, n.loop.prepare(), errors.ErrUnsupported)

@@ -67,7 +67,7 @@ func (r *reporter) observe(st *loopState) hostFacts {
 	stats, err := r.datapath.Stats()
 	mayStillBeFull := st.isTableFull && err != nil // An error does not show that the table has room again.
 	facts := hostFacts{
-		own:         st.own.Next(st.spec.Addresses(), r.network, log),
+		own:         st.own.Next(st.spec.Addresses(st.formerServices), r.network, log),
 		isTableFull: stats.Full || mayStillBeFull,
 		isBlocked:   stats.Blocked != "",
 		isBridged:   r.network.HasBridge(),

@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/callback"
@@ -62,7 +62,7 @@ func (r *responder) handleCalls(mux *http.ServeMux, inspector *inspect.Inspector
 		return r.table.Holdings(), nil
 	})
 	rpc.Handle(mux, pathSync, r.serveSync)
-	rpc.Handle(mux, native.PathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
+	rpc.Handle(mux, platform.PathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
 		return none{}, r.do(ctx, func(l *loop) error {
 			l.retire(caller)
 			return nil
@@ -173,7 +173,7 @@ func (r *responder) serveEnd(_ context.Context, caller string, _ struct{}) (stru
 // hasOtherClaim reports whether a frontend of a peer also belongs to this host or to another peer.
 func (r *responder) hasOtherClaim(frontend netip.Addr, peer string) bool {
 	st := r.state.Load()
-	if subnet.Covered(st.spec.FrontendAddrs(), frontend) {
+	if subnet.Covered(st.frontendAddrs(), frontend) {
 		return true
 	}
 	return slices.ContainsFunc(st.cluster.Peers, func(p cluster.Peer) bool {

@@ -1,8 +1,10 @@
 package controlplane
 
 import (
+	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/inspect/status"
@@ -17,13 +19,13 @@ type latest[T any] interface{ Load() *T }
 
 // firstState returns the state of a router that knows nothing yet.
 func firstState(first *spec.Spec, drains status.Drains) *loopState {
-	return &loopState{spec: first, drains: drains, hostFacts: hostFacts{own: new(frontends.Own)}, cluster: new(cluster.Output), joining: true}
+	return &loopState{revision: revision{spec: first}, drains: drains, hostFacts: hostFacts{own: new(frontends.Own)}, cluster: new(cluster.Output), joining: true}
 }
 
 // A loopState is what a router knows at one moment. It is immutable, so nobody waits for a round, and a reader that
 // loads it once gets parts that belong together.
 type loopState struct {
-	spec            *spec.Spec    // the configuration that all parts have accepted
+	revision                      // the one that all parts have accepted
 	drains          status.Drains // those of the node that hold
 	hostFacts                     // from the reporter
 	pickers.Summary               // of the last rebuild
@@ -38,6 +40,24 @@ type loopState struct {
 	// noTakeover says why this host begins no takeover. Its reports say only whether it does.
 	noTakeover status.NoTakeover
 }
+
+// A revision is a specification, with what a router must remember of its earlier ones. The next router begins without that.
+type revision struct {
+	spec *spec.Spec
+	// formerServices holds earlier versions of services that still have connections. Their endpoints may overlap
+	// those of current services.
+	formerServices []spec.Service
+	// reconfiguredAt is zero before the first Reconfigure.
+	reconfiguredAt time.Time
+	// directSince is the time from which all hosts are assumed to have the present lists in Service.Direct. It is zero
+	// if no list has changed.
+	directSince time.Time
+	// bindsSince says, for each service, how far back its bindings reached at the last Reconfigure.
+	bindsSince map[string]time.Time
+}
+
+func (r *revision) endpoints() []dpr.Service    { return r.spec.Endpoints(r.formerServices) }
+func (r *revision) frontendAddrs() []netip.Addr { return r.spec.FrontendAddrs(r.formerServices) }
 
 // A shutdownState says how far a router is on its way to the end. It may take that way while it is still joining.
 //

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -44,7 +45,7 @@ func (r *Instance) briefStatus(st *loopState) status.Status {
 	maps.Copy(s.ServiceDrains, st.drains.Services)
 	s.Exclusions = slices.Clone(st.Exclusions)
 	r.engine.Control().Load.Refresh(now)
-	bound := r.bindings.ClientsOf(r.cfg.ID, st.KeepsClients, current.DirectSince)
+	bound := r.bindings.ClientsOf(r.cfg.ID, st.KeepsClients, st.directSince)
 	for _, service := range current.Services {
 		s.Exclusions = checks.ExcludeUnjudged(s.Exclusions, service.Name, s.Members, st.Judged)
 		s.Conns.Served += r.served(service.Name)
@@ -90,7 +91,7 @@ func (r *Instance) Status() status.Status {
 		s.ProxyWarning = r.standby.WhyUnable(&st.own.Config)
 	}
 	s.SeparateFloating(r.cfg.Addr)
-	describeTargets(&s, current)
+	describeTargets(&s, current, r.owner.PeerNames)
 	s.Started = time.Unix(0, int64(r.incarnation))
 	s.Ignored = r.table.IgnoredHosts(time.Now())
 	s.Settings = status.Settings{
@@ -155,7 +156,7 @@ func (r *Instance) describeDryRun(s *spec.Service, st *loopState) *status.DryRun
 		HasDirect:      len(s.Direct) > 0,
 	}
 	sinceStart := time.Since(time.Unix(0, int64(r.incarnation)))
-	learnt := min(time.Since(st.spec.BindsSince[s.Name]), sinceStart)
+	learnt := min(time.Since(st.bindsSince[s.Name]), sinceStart)
 	run.LearningLeft = max(s.Persistence-learnt, 0)
 	for peer, route := range st.applied.Routes {
 		run.Prices[peer] = route.Price(false)
@@ -165,8 +166,8 @@ func (r *Instance) describeDryRun(s *spec.Service, st *loopState) *status.DryRun
 
 // describeTargets sets s.Unheard to the listed peers from which no report has come, and s.Targets to the destinations
 // of reports. With a Config.Transport, s.Targets stays empty.
-func describeTargets(s *status.Status, c *spec.Spec) {
-	listed := c.ReportTargets()
+func describeTargets(s *status.Status, c *spec.Spec, names *resolve.Cache) {
+	listed := c.ReportTargets(names)
 	s.Unheard = listUnheard(listed, s.Members, nil)
 	haveAllJoined := len(s.Members) >= max(len(listed), 2)
 	if haveAllJoined && len(s.Unheard) == len(listed) {
@@ -181,11 +182,11 @@ func describeTargets(s *status.Status, c *spec.Spec) {
 }
 
 // warnOfUnheardPeers logs the configured peers that have not reported yet.
-func warnOfUnheardPeers(c *spec.Spec, members []reports.Member) {
+func warnOfUnheardPeers(c *spec.Spec, names *resolve.Cache, members []reports.Member) {
 	if c.Transport != nil {
 		return // A Transport warns about its seeds by itself.
 	}
-	if silent := listUnheard(c.ReportTargets(), members, network.Prefixes()); len(silent) > 0 {
+	if silent := listUnheard(c.ReportTargets(names), members, network.Prefixes()); len(silent) > 0 {
 		c.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
 			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
 			"event", "peers-unheard", "peers", silent, "open", describePorts(c))

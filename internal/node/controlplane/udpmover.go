@@ -92,20 +92,19 @@ const unservedWindow = 4 * releaseInterval
 // lacks the service, or if this host has just removed the service or some of its endpoints. It asks once
 // in releaseInterval at most.
 func (m *udpMover) moveUnserved(st *loopState, now time.Time) {
-	current := st.spec
 	if now.Before(m.moveUnservedAt) {
 		return
 	}
 	m.moveUnservedAt = now.Add(releaseInterval)
-	services := current.Services
-	if now.Sub(current.ReconfiguredAt) < unservedWindow {
-		services = slices.Concat(services, current.FormerServices)
+	services := st.spec.Services
+	if now.Sub(st.reconfiguredAt) < unservedWindow {
+		services = slices.Concat(services, st.formerServices)
 	}
 	for i, s := range services {
 		if s.Proto != dpr.UDP {
 			continue
 		}
-		isRemovedHere := i >= len(current.Services)
+		isRemovedHere := i >= len(st.spec.Services)
 		var peers []rpc.Target
 		for _, p := range st.cluster.Peers {
 			isRemoved := isRemovedHere || frontends.FindService(p.Member, s.Name) == nil

@@ -31,14 +31,13 @@ func (c *Spec) FindObstacle() error {
 	return fmt.Errorf("node: %w", err)
 }
 
-// Inherit copies what a reload keeps from the Spec that c is to replace. The old Transport stays if both have one. The
+// Inherit copies what a reload keeps from the Spec that this one is to replace. The old Transport stays if both have one. The
 // old ID stays if both have the default, since DHCP may have renamed the host meanwhile.
 func (c *Spec) Inherit(old *Spec) {
 	if c.HasDefaultID && old.HasDefaultID {
 		c.ID = old.ID
 	}
 	c.Program = old.Program
-	c.Resolver = old.Resolver
 	if c.Transport != nil && old.Transport != nil {
 		c.Transport = old.Transport
 	}

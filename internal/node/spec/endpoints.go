@@ -11,15 +11,15 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
-// Endpoints returns the protocols, addresses and ports of this host's services. It includes those of FormerServices,
+// Endpoints returns the protocols, addresses and ports of this host's services. It includes those of the former services,
 // marked as Removed, as far as no current service has them.
-func (c *Spec) Endpoints() []dpr.Service {
-	list := make([]dpr.Service, 0, len(c.Services)+len(c.FormerServices))
+func (c *Spec) Endpoints(former []Service) []dpr.Service {
+	list := make([]dpr.Service, 0, len(c.Services)+len(former))
 	for i := range c.Services {
 		list = append(list, c.Services[i].Endpoints()...)
 	}
-	for i := range c.FormerServices {
-		list = append(list, c.FormerServices[i].EndpointsNotIn(list)...)
+	for i := range former {
+		list = append(list, former[i].EndpointsNotIn(list)...)
 	}
 	return list
 }
@@ -97,18 +97,18 @@ func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 	return append(list, s)
 }
 
-// Addresses returns what the specification says about this host's addresses.
-func (c *Spec) Addresses() frontends.Config {
+// Addresses returns what the specification says about this host's addresses, with those of the former services.
+func (c *Spec) Addresses(former []Service) frontends.Config {
 	return frontends.Config{
 		ID:            c.ID,
 		Node:          netip.AddrPortFrom(c.Addr, c.TunnelPort),
-		Services:      c.Endpoints(),
+		Services:      c.Endpoints(former),
 		AliasPrefixes: c.AliasPrefixes,
 	}
 }
 
 // FrontendAddrs returns the addresses of all services, former ones included, without duplicates.
-func (c *Spec) FrontendAddrs() []netip.Addr { return new(c.Addresses()).Addrs() }
+func (c *Spec) FrontendAddrs(former []Service) []netip.Addr { return new(c.Addresses(former)).Addrs() }
 
 // OwnReport returns the part of this host's report that comes from the configuration.
 func (c *Spec) OwnReport() reports.Self {
@@ -116,7 +116,7 @@ func (c *Spec) OwnReport() reports.Self {
 		Cluster:   c.Cluster,
 		ID:        c.ID,
 		Node:      netip.AddrPortFrom(c.Addr, c.TunnelPort),
-		Frontends: c.FrontendAddrs(),
+		Frontends: c.FrontendAddrs(nil),
 		Weight:    new(c.Weight),
 	}
 	for _, service := range c.Services {

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 )
 
 // endpointSet is the slow oracle: every pair of address and port, one by one.
@@ -73,20 +74,20 @@ func TestEndpointsOfFormerServices(t *testing.T) {
 		return Service{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{port, end}}, Addrs: addrs}
 	}
 	s := &Spec{Services: []Service{web(85, 95, own)}}
-	s.FormerServices = []Service{web(80, 90, own), web(88, 99, own)}
+	former := []Service{web(80, 90, own), web(88, 99, own)}
 	require.Equal(t, []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own}},
 		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own}, Removed: true},
 		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own}, Removed: true},
-	}, s.Endpoints())
-	require.NoError(t, dpr.Config{Services: s.Endpoints()}.Validate())
+	}, s.Endpoints(former))
+	require.NoError(t, dpr.Config{Services: s.Endpoints(former)}.Validate())
 }
 
 func TestServiceGrowsToItsSubnet(t *testing.T) {
 	s := new(Spec)
 	s.Services = []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::")}}}
-	s.FormerServices = []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::1")}}}
-	require.NoError(t, dpr.Config{Services: s.Endpoints()}.Validate())
+	former := []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::1")}}}
+	require.NoError(t, dpr.Config{Services: s.Endpoints(former)}.Validate())
 }
 
 func TestReportsAreForOthers(t *testing.T) {
@@ -103,6 +104,6 @@ func TestReportsAreForOthers(t *testing.T) {
 		for _, to := range report {
 			c.Peers = append(c.Peers, to.String())
 		}
-		require.Equal(t, want, fmt.Sprint(c.ReportTargets()))
+		require.Equal(t, want, fmt.Sprint(c.ReportTargets(new(resolve.Cache))))
 	}
 }

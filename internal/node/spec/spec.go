@@ -12,13 +12,13 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
 // A Spec is what a router is to do. Its values are valid and resolved, so a zero is a zero and stands for no default. It
-// shares no memory with the program's Config, and is immutable.
+// shares no memory with the program's Config, and is immutable. It is only data: what a node learns while it runs is kept by
+// the supervisor or the router.
 type Spec struct {
 	Services []Service
 	Identity
@@ -26,13 +26,11 @@ type Spec struct {
 	Forwarding
 	Takeover
 	Program
-	History
-	// Source has made this Spec. While AddrErr is set, another call may find the address.
-	Source Source
 }
 
 // A Source resolves one configuration. old is the Spec that the result replaces, or nil for a node's first one. An error
-// names the field that is invalid, or that cannot change, and says what to do.
+// names the field that is invalid, or that cannot change, and says what to do. If the result has an AddrErr, another call
+// may find the address.
 type Source func(old *Spec) (*Spec, error)
 
 // An Identity is how the peers know this host. The reports, the tunnel and the control channel all use it.
@@ -53,7 +51,6 @@ type Reporting struct {
 	ReportPort uint16
 	Transport  loadinfo.Transport // nil if reports go directly to Peers
 	Peers      []string
-	Resolver   *resolve.Cache // has the addresses of the names in Peers, and is handed on to the next Spec
 }
 
 // Forwarding has the settings of the data plane: the engine, the datapath and the probes of the paths.
@@ -110,18 +107,4 @@ type Program struct {
 	// PausesTakeovers keeps this host from beginning takeovers, as in a dry run. Those that it has begun go on. No Config
 	// sets it; see supervisor.Options.
 	PausesTakeovers bool
-}
-
-// A History is what a router must remember of its earlier specifications. The router fills it in.
-type History struct {
-	// FormerServices holds earlier versions of services that still have connections. Their endpoints may overlap
-	// those of current services.
-	FormerServices []Service
-	// ReconfiguredAt is zero before the first Reconfigure.
-	ReconfiguredAt time.Time
-	// DirectSince is the time from which all hosts are assumed to have the present lists in Service.Direct. It is zero
-	// if no list has changed.
-	DirectSince time.Time
-	// BindsSince says, for each service, how far back its bindings reached at the last Reconfigure.
-	BindsSince map[string]time.Time
 }

@@ -7,7 +7,6 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/node/controlplane"
-	"github.com/carom-dpr/carom/internal/platform/native"
 )
 
 // Inspector returns what serves the subcommands, the metrics and the page of this node.
@@ -21,9 +20,9 @@ func (s *Supervisor) findSource() (inspect.Source, error) {
 
 // startInspector runs the inspector until the node is closed. The caller's thread decides the socket's network namespace.
 func (s *Supervisor) startInspector() {
-	ns := native.CurrentNamespace()
+	ns := s.machine.CurrentNamespace()
 	inHost := ns.Do
-	if _, isReal := s.machine.(native.Machine); !isReal || s.cfg.Load().NoSocket {
+	if s.machine.IsSimulated() || s.cfg.Load().NoSocket {
 		inHost = nil // The inspector then opens no socket.
 	}
 	s.goroutines.Go(s.stopped, func() {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/node/controlplane"
-	"github.com/carom-dpr/carom/internal/platform/native"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
@@ -70,31 +70,30 @@ func (s *Supervisor) closeTUN() {
 }
 
 // openRouter opens a router and makes it the node's, but does not run it. If this host's address was not found before,
-// it first looks again, and stores the result in s.cfg.
+// it first looks again, and keeps the result.
 func (s *Supervisor) openRouter() (*controlplane.Instance, error) {
 	s.changing.Lock()
 	defer s.changing.Unlock()
-	cfg := *s.cfg.Load()
-	if cfg.AddrErr != nil {
-		next, err := cfg.Source(&cfg)
+	if old := s.cfg.Load(); old.AddrErr != nil {
+		next, err := s.source(old)
 		if err != nil {
 			return nil, err
 		}
 		s.cfg.Store(next)
-		cfg = *next
 	}
+	cfg := *s.cfg.Load()
 	if err := cfg.FindObstacle(); err != nil {
 		return nil, err
 	}
 	if s.isTUNTaken {
 		cfg.TUN = nil // The machine then opens one of its own.
 	}
-	parts, err := s.machine.OpenParts(&cfg)
+	parts, err := s.machine.OpenParts(&cfg, &s.peerNames)
 	if err != nil {
 		return nil, err
 	}
 	s.isTUNTaken = true
-	owner := controlplane.Owner{Inspector: s.inspector, ProgramCalls: &s.programCalls, Drains: &s.drains, IsStandalone: s.isStandalone.Load}
+	owner := controlplane.Owner{Inspector: s.inspector, ProgramCalls: &s.programCalls, Drains: &s.drains, PeerNames: &s.peerNames, IsStandalone: s.isStandalone.Load}
 	r, err := controlplane.New(&cfg, parts, owner)
 	if err == nil {
 		s.hadRouter.Store(true)
@@ -105,10 +104,10 @@ func (s *Supervisor) openRouter() (*controlplane.Instance, error) {
 
 // awaitDyingRouter waits up to two seconds for another process's router to end, and reports whether it has.
 // After "kill -9" has returned, the kernel still takes a while to close that process's TUN and sockets.
-func awaitDyingRouter() bool {
+func (s *Supervisor) awaitDyingRouter() bool {
 	const attempts = 2 * time.Second / minPause
 	for range attempts {
-		isGone := !native.IsRouterRunning()
+		isGone := !s.machine.IsRouterRunning()
 		time.Sleep(minPause) // the sockets may close after the TUN
 		if isGone {
 			return true
@@ -128,7 +127,7 @@ func (s *Supervisor) willRetry() bool { return s.hadRouter.Load() || s.wasBlocke
 func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Instance, err error) {
 	err = s.namespace.Do(func() (err error) {
 		switch {
-		case errors.Is(why, native.ErrRouterRunning):
+		case errors.Is(why, platform.ErrRouterRunning):
 			s.awaitOtherRouter()
 		case s.cfg.Load().AddrErr != nil:
 			cadence.Sleep(s.stopped, addrInterval)
@@ -163,7 +162,7 @@ func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlpla
 // awaitOtherRouter waits until another program's router has ended, or this node is closed.
 func (s *Supervisor) awaitOtherRouter() {
 	for cadence.Sleep(s.stopped, pollInterval) {
-		if !native.IsRouterRunning() {
+		if !s.machine.IsRouterRunning() {
 			return
 		}
 	}
@@ -205,7 +204,7 @@ const panicTimeout = 10 * time.Second
 
 // serveAlone records why there is no router, and logs that unless the reason is the same as before.
 func (s *Supervisor) serveAlone(why error) {
-	if errors.Is(why, native.ErrRouterRunning) || native.IsPortInUse(why) {
+	if errors.Is(why, platform.ErrRouterRunning) || platform.IsPortInUse(why) {
 		s.wasBlocked.Store(true)
 	}
 	if _, was := s.Router(); was != nil && was.Error() == why.Error() {
@@ -215,10 +214,10 @@ func (s *Supervisor) serveAlone(why error) {
 	level := slog.LevelWarn
 	text := "connections are not shared with the peers: this host serves all its own clients"
 	switch {
-	case errors.Is(why, native.ErrRouterRunning):
+	case errors.Is(why, platform.ErrRouterRunning):
 		level = slog.LevelInfo // An upgrade often starts the new program before the old one ends.
 		text = "this program serves without a router, and starts its own when the other one ends"
-	case native.IsPortInUse(why):
+	case platform.IsPortInUse(why):
 		text = "this program serves without a router, and starts one when its ports are free"
 	case s.hadRouter.Load():
 		text += ", until the router has started again"

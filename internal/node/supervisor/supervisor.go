@@ -1,5 +1,5 @@
 // Package supervisor does the work of a node.Node. It runs one router after the other, and lets the host serve alone while
-// none can run. It keeps what outlasts a router: the specification, the drains and the inspector.
+// none can run. It keeps what outlasts a router: the specification, the peers' addresses, the drains and the inspector.
 package supervisor
 
 import (
@@ -14,10 +14,10 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/controlplane"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/platform/native"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/callback"
 	"github.com/carom-dpr/carom/internal/util/panics"
@@ -33,7 +33,8 @@ type Supervisor struct {
 	inspector    *inspect.Inspector
 	table        reports.Holder // has the reports of the latest router
 	machine      platform.Machine
-	namespace    native.Namespace
+	namespace    platform.Namespace
+	peerNames    resolve.Cache  // has the addresses of the names in Peers, so that a new router needs no name server
 	programCalls callback.Watch // tracks calls into the embedding program, so that Close notices a stuck one
 
 	stopped    context.Context // done when Close was called, or a required router has failed; its cause says which
@@ -48,9 +49,10 @@ type Supervisor struct {
 	isStandalone atomic.Bool // the program is only a router, and other programs are the servers
 
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
-	// change. Anybody may read cfg.
+	// change. Anybody may read the specification.
 	changing     sync.Mutex
 	cfg          atomic.Pointer[spec.Spec]
+	source       spec.Source   // has made the specification, and is asked again while that lacks an address
 	reconfigured chan struct{} // signalled after each change
 	hadRouter    atomic.Bool   // a router has been opened at least once
 	wasBlocked   atomic.Bool   // another process has had the router or one of its ports at least once
@@ -78,12 +80,14 @@ type Options struct {
 }
 
 // Start opens a node's first router on a machine, or lets the host serve alone. It fails if the machine blames a setting, or if a
-// required router does not open. The node owns the specification's TUN from now on, even after an error.
-func Start(m platform.Machine, first *spec.Spec, options Options) (*Supervisor, error) {
+// required router does not open. The node owns the specification's TUN from now on, even after an error. source
+// is what has made first.
+func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Options) (*Supervisor, error) {
 	cfg := new(*first)
 	cfg.PausesTakeovers = options.PausesTakeovers
 	s := &Supervisor{
 		machine:      m,
+		source:       source,
 		awaited:      make(chan struct{}),
 		reconfigured: make(chan struct{}, 1),
 	}
@@ -93,7 +97,7 @@ func Start(m platform.Machine, first *spec.Spec, options Options) (*Supervisor, 
 	cfg.Logger = s.inspector.Log
 	s.cfg.Store(cfg)
 	r, err := s.openRouter() // on the caller's thread, which decides the network namespace
-	if cfg.RequireRouter && errors.Is(err, native.ErrRouterRunning) && awaitDyingRouter() {
+	if cfg.RequireRouter && errors.Is(err, platform.ErrRouterRunning) && s.awaitDyingRouter() {
 		r, err = s.openRouter()
 	}
 	if err != nil {
@@ -106,7 +110,7 @@ func Start(m platform.Machine, first *spec.Spec, options Options) (*Supervisor, 
 		}
 		s.serveAlone(err)
 	}
-	s.namespace = native.CurrentNamespace()
+	s.namespace = m.CurrentNamespace()
 	s.stopped, s.stop = context.WithCancelCause(context.Background())
 	s.startInspector()
 	s.goroutines.Go(s.stopped, func() { s.runRouters(r, err) })
@@ -118,7 +122,7 @@ func Start(m platform.Machine, first *spec.Spec, options Options) (*Supervisor, 
 // count, since it may become free.
 func isMistake(err error) bool {
 	_, namesField := errors.AsType[*setting.Error](err)
-	return namesField && !native.IsPortInUse(err)
+	return namesField && !platform.IsPortInUse(err)
 }
 
 // Router returns the present router, or why the host serves alone. It never waits. The router may end at any time.
@@ -170,6 +174,7 @@ func (s *Supervisor) Reconfigure(source spec.Source) error {
 			}
 		}
 		s.cfg.Store(cfg)
+		s.source = source
 		cadence.Signal(s.reconfigured)
 		return nil
 	})

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
 	"github.com/carom-dpr/carom/internal/platform"
@@ -31,11 +32,16 @@ var errBroken = errors.New("the machine is broken")
 
 // A fakeMachine opens parts that carry no packets, or fails to.
 type fakeMachine struct {
+	native.Machine // for its namespace
+
 	mu       sync.Mutex
 	failures []error     // the results of the next attempts; the attempts after them succeed
 	attempts []time.Time // when OpenParts was called
 	device   *idleDevice // that of the latest router
 }
+
+func (*fakeMachine) IsSimulated() bool     { return true }
+func (*fakeMachine) IsRouterRunning() bool { return false }
 
 // fail sets the results of the next attempts.
 func (m *fakeMachine) fail(failures ...error) *fakeMachine {
@@ -46,7 +52,7 @@ func (m *fakeMachine) fail(failures ...error) *fakeMachine {
 }
 
 // OpenParts treats the program's TUN as native.Machine does: the parts own it, and a closed one is a mistake.
-func (m *fakeMachine) OpenParts(cfg *spec.Spec) (platform.Parts, error) {
+func (m *fakeMachine) OpenParts(cfg *spec.Spec, _ *resolve.Cache) (platform.Parts, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.attempts = append(m.attempts, time.Now())
@@ -140,7 +146,7 @@ func unchanged(old *spec.Spec) (*spec.Spec, error) { return new(*old), nil }
 // withNode runs a test on a fake clock, with a node that has made its first attempt at a router.
 func withNode(t *testing.T, m *fakeMachine, cfg *spec.Spec, test func(*testing.T, *Supervisor)) {
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Start(m, cfg, Options{})
+		s, err := Start(m, cfg, unchanged, Options{})
 		require.NoError(t, err)
 		defer s.Close()
 		test(t, s)
@@ -186,17 +192,67 @@ func TestAMissingAddressIsLookedForAgain(t *testing.T) {
 	var hasAddr atomic.Bool
 	cfg := newSpec()
 	cfg.AddrErr = errNoRoute
-	cfg.Source = func(old *spec.Spec) (*spec.Spec, error) {
+	source := func(old *spec.Spec) (*spec.Spec, error) {
 		next := *old
 		if hasAddr.Load() {
 			next.AddrErr = nil
 		}
 		return &next, nil
 	}
-	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := Start(new(fakeMachine), cfg, source, Options{})
+		require.NoError(t, err)
+		defer s.Close()
 		require.ErrorIs(t, whyAloneAfter(s, time.Minute), errNoRoute)
 		hasAddr.Store(true)
 		require.NoError(t, whyAloneAfter(s, addrInterval))
+	})
+}
+
+// The reload gives the address that the first configuration lacks, but only at the next look.
+func TestAMissingAddressIsLookedForInTheLatestConfiguration(t *testing.T) {
+	cfg := newSpec()
+	cfg.AddrErr = errors.New("there is no default route")
+	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+		var hasAddr atomic.Bool
+		require.NoError(t, s.Reconfigure(func(old *spec.Spec) (*spec.Spec, error) {
+			next := *old
+			if hasAddr.Load() {
+				next.AddrErr = nil
+			}
+			return &next, nil
+		}))
+		require.Error(t, whyAloneAfter(s, time.Minute))
+		hasAddr.Store(true)
+		require.NoError(t, whyAloneAfter(s, addrInterval))
+	})
+}
+
+func TestPeersKeepTheirAddressesWithoutANameServer(t *testing.T) {
+	m := new(fakeMachine).fail(errBroken)
+	cfg := newSpec()
+	cfg.Peers = []string{"www.example.org"}
+	peer := []netip.Addr{netip.MustParseAddr("192.0.2.2")}
+	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+		var isDown atomic.Bool
+		s.peerNames.Lookup = func(context.Context, string, string) ([]netip.Addr, error) {
+			if isDown.Load() {
+				return nil, errBroken
+			}
+			return peer, nil
+		}
+		targets := func() []netip.Addr {
+			require.NoError(t, whyAloneAfter(s, time.Second))
+			r, _ := s.Router()
+			return r.Status().Targets
+		}
+		require.NoError(t, s.Reconfigure(unchanged))
+		require.Equal(t, peer, targets())
+		isDown.Store(true)
+		require.NoError(t, s.Reconfigure(unchanged))
+		require.Equal(t, peer, targets(), "after a reload")
+		m.breakRouter()
+		require.Equal(t, peer, targets(), "after a restart")
 	})
 }
 
@@ -212,7 +268,7 @@ func TestWhenAStartFails(t *testing.T) {
 		cfg := newSpec()
 		cfg.TUN = tun
 		cfg.RequireRouter = tt.isRequired
-		_, err := Start(new(fakeMachine).fail(tt.failure), cfg, Options{})
+		_, err := Start(new(fakeMachine).fail(tt.failure), cfg, unchanged, Options{})
 		require.ErrorIs(t, err, tt.failure, name)
 		require.EqualValues(t, 1, tun.closes.Load(), name)
 	}
@@ -245,10 +301,7 @@ func TestCloseEndsTheRetries(t *testing.T) {
 
 // In an upgrade, the new program waits for the old router to end. Nobody would reload it after a failure that passes.
 func TestRetriesGoOnAfterAnotherRouterHasEnded(t *testing.T) {
-	if native.IsRouterRunning() {
-		t.Skip("this machine has a router, whose end the node would wait for")
-	}
-	m := new(fakeMachine).fail(native.ErrRouterRunning, errBroken)
+	m := new(fakeMachine).fail(platform.ErrRouterRunning, errBroken)
 	withNode(t, m, newSpec(), func(t *testing.T, s *Supervisor) {
 		require.ErrorIs(t, whyAloneAfter(s, pollInterval), errBroken)
 		require.NoError(t, whyAloneAfter(s, maxPause))

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -32,14 +31,13 @@ func Host() spec.Spec {
 // Ports returns one range of ports.
 func Ports(first, last uint16) []spec.PortRange { return []spec.PortRange{{First: first, Last: last}} }
 
-// Complete returns a copy with a Keyring and a Resolver. It also fills in what the services leave out, so that a test
+// Complete returns a copy with a Keyring. It also fills in what the services leave out, so that a test
 // needs to give only their names and ports. It validates nothing but the keys, and panics if these are invalid.
 func Complete(s spec.Spec) *spec.Spec {
 	var err error
 	if s.Keyring, err = reports.NewKeyring(s.Keys...); err != nil {
 		panic(err)
 	}
-	s.Resolver = cmp.Or(s.Resolver, new(resolve.Cache))
 	s.Services = slices.Clone(s.Services)
 	for i := range s.Services {
 		service := &s.Services[i]
