@@ -23,15 +23,15 @@ const ResolveTimeout = 2 * time.Second
 
 // OpenTransport opens the specification's Transport if that is set. Otherwise it returns the default transport, which sends
 // reports over conn.
-func OpenTransport(c *spec.Spec, names *resolve.Cache, table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
-	if c.Transport != nil {
-		t, err := c.Transport(reports.TransportConfig{
+func OpenTransport(sp *spec.Spec, names *resolve.Cache, table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
+	if sp.Transport != nil {
+		t, err := sp.Transport(reports.TransportConfig{
 			Table:  table,
-			Keys:   c.Keyring,
-			Addr:   netip.AddrPortFrom(c.Addr, c.ReportPort),
-			Peers:  c.Peers,
-			Period: c.Period,
-			Logger: c.Logger,
+			Keys:   sp.Keyring,
+			Addr:   netip.AddrPortFrom(sp.Addr, sp.ReportPort),
+			Peers:  sp.Peers,
+			Period: sp.Period,
+			Logger: sp.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("it returned nil and no error: return a transport")
@@ -44,16 +44,16 @@ func OpenTransport(c *spec.Spec, names *resolve.Cache, table *reports.Table, con
 	return reports.NewBroadcaster(reports.BroadcasterConfig{
 		Table:  table,
 		Conn:   conn,
-		To:     c.ReportTargets(names),
-		Period: c.Period,
-		Keys:   c.Keyring,
-		Logger: c.Logger,
+		To:     sp.ReportTargets(names),
+		Period: sp.Period,
+		Keys:   sp.Keyring,
+		Logger: sp.Logger,
 	})
 }
 
 // ResolvePeerNames looks up the names in Peers, for at most limit, and stores their addresses in names.
-func ResolvePeerNames(ctx context.Context, c *spec.Spec, names *resolve.Cache, limit time.Duration) {
+func ResolvePeerNames(ctx context.Context, sp *spec.Spec, names *resolve.Cache, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	names.Refresh(ctx, resolve.NetworkOf(c.Addr), c.PeerNames(), c.Logger)
+	names.Refresh(ctx, resolve.NetworkOf(sp.Addr), sp.PeerNames(), sp.Logger)
 }

@@ -41,7 +41,7 @@ type caller struct {
 
 func newCaller(c *components) *caller {
 	return &caller{
-		period: c.cfg.Period, log: c.cfg.Logger, state: c.state,
+		period: c.firstSpec.Period, log: c.firstSpec.Logger, state: c.state,
 		engine: c.engine, network: c.parts.Network, table: c.table,
 		channel: c.channel, flows: c.flows, prober: c.prober, standby: c.standby,
 	}

@@ -64,11 +64,11 @@ func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpo
 // mayLackUDPFlows reports whether this host may serve UDP flows of which a new router learns only from their datagrams. That is
 // so at an endpoint that the last router did not have. In user space it is always so, since the kernel keeps only the
 // flows that were answered.
-func (last *checkpoint) mayLackUDPFlows(s *spec.Spec, kind spec.Datapath) bool {
+func (last *checkpoint) mayLackUDPFlows(sp *spec.Spec, kind spec.Datapath) bool {
 	mayBeUnknown := func(service spec.Service) bool {
 		isNew := len(service.EndpointsNotIn(last.Endpoints)) > 0
 		kernelHasAll := !isNew && kind != spec.Userspace
 		return service.Proto == dpr.UDP && !kernelHasAll
 	}
-	return slices.ContainsFunc(s.Services, mayBeUnknown)
+	return slices.ContainsFunc(sp.Services, mayBeUnknown)
 }

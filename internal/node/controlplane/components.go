@@ -51,10 +51,10 @@ type Owner struct {
 	IsStandalone func() bool
 }
 
-// components are what an Instance runs and the loop sets up. They are set once, and each guards its own state. Only these
+// components are what a Router runs and the loop sets up. They are set once, and each guards its own state. Only these
 // two have them all: any other type has fields for the ones that it uses.
 type components struct {
-	cfg         *spec.Spec // the initial configuration, for fields that Reconfigure cannot change
+	firstSpec   *spec.Spec // for the fields that Reconfigure cannot change
 	owner       Owner
 	state       latest[loopState] // what the loop has published
 	incarnation uint64            // the start time, which orders this host's restarts
@@ -77,20 +77,20 @@ type components struct {
 // connectionsSurvive reports whether the next router can adopt the redirected connections.
 func (c *components) connectionsSurvive() bool {
 	if c.parts.DatapathKind == spec.Userspace {
-		return c.cfg.KeepsState()
+		return c.firstSpec.KeepsState()
 	}
 	return c.parts.Pinned
 }
 
 // New returns a router on these devices and sockets. It starts nothing: call Run next, which closes the parts. If New
 // fails, it closes them itself.
-func New(cfg *spec.Spec, parts platform.Parts, owner Owner) (*Instance, error) {
-	c, _, err := assemble(cfg, parts, owner)
+func New(sp *spec.Spec, parts platform.Parts, owner Owner) (*Router, error) {
+	c, _, err := assemble(sp, parts, owner)
 	return c, err
 }
 
 // assemble does the work of New. It also returns the loop, which only tests may keep.
-func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _ *loop, err error) {
+func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Router, _ *loop, err error) {
 	closeIfFailed := func(part io.Closer) {
 		if c == nil { // A function of the program may also have panicked. The next attempt needs the TUN and the ports.
 			err = errors.Join(err, part.Close())
@@ -102,27 +102,27 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 		parts.Network = network.NopStack{}
 	}
 	engine, err := parts.Datapath.NewEngine(dpr.Config{
-		Services: cfg.Endpoints(nil),
-		Seed:     cfg.HashSeed(),
-		MaxFlows: cfg.MaxFlows,
-		Timeouts: cfg.Timeouts,
+		Services: sp.Endpoints(nil),
+		Seed:     sp.HashSeed(),
+		MaxFlows: sp.MaxFlows,
+		Timeouts: sp.Timeouts,
 	})
 	if err != nil {
 		return nil, nil, err
 	}
 	defer closeIfFailed(engine)
-	standby := takeover.New(parts.Network, cfg.MoveAddr, cfg.Logger)
+	standby := takeover.New(parts.Network, sp.MoveAddr, sp.Logger)
 	// A checkpoint shows that only the router has restarted, and not the host. The addresses then need not be moved
 	// back, and that would delay the clients that are waiting.
 	mayHaveBooted := len(parts.Datapath.InheritedCheckpoint()) == 0
-	if mayHaveBooted && cfg.MoveAddr != nil {
-		if err := fetchAddrs(cfg, &parts, standby, owner.ProgramCalls); err != nil {
+	if mayHaveBooted && sp.MoveAddr != nil {
+		if err := fetchAddrs(sp, &parts, standby, owner.ProgramCalls); err != nil {
 			return nil, nil, err
 		}
 	}
 	published := new(atomic.Pointer[loopState])
-	published.Store(firstState(cfg, *owner.Drains.Load()))
-	shared := &components{cfg: cfg, owner: owner, state: published, parts: parts, incarnation: uint64(time.Now().UnixNano()), engine: engine, standby: standby}
+	published.Store(firstState(sp, *owner.Drains.Load()))
+	shared := &components{firstSpec: sp, owner: owner, state: published, parts: parts, incarnation: uint64(time.Now().UnixNano()), engine: engine, standby: standby}
 	mux := http.NewServeMux()
 	if err := shared.init(mux); err != nil {
 		return nil, nil, err
@@ -132,7 +132,7 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 	if err := l.prepare(); err != nil {
 		return nil, nil, err
 	}
-	c = &Instance{
+	c = &Router{
 		components:   shared,
 		commander:    commander{commands: l.commands, ending: l.ending},
 		followDrains: l.followDrains,
@@ -140,7 +140,7 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 		closeParts:   sync.OnceValue(shared.parts.CloseAllButDialer),
 	}
 	c.responder = newResponder(shared, c.commander)
-	c.responder.handleCalls(mux, owner.Inspector, cfg.Handler)
+	c.responder.handleCalls(mux, owner.Inspector, sp.Handler)
 	shared.bindings.HandleCalls(mux)
 	return c, l, nil
 }
@@ -150,39 +150,39 @@ func assemble(cfg *spec.Spec, parts platform.Parts, owner Owner) (c *Instance, _
 //
 // An address may arrive long before MoveAddr returns, and the kernel would reset the connections that peers serve there.
 // So the datapath first begins the hold that the router keeps up until its first sync.
-func fetchAddrs(s *spec.Spec, parts *platform.Parts, standby *takeover.Standby, programCalls *callback.Watch) error {
+func fetchAddrs(sp *spec.Spec, parts *platform.Parts, standby *takeover.Standby, programCalls *callback.Watch) error {
 	holds := make(map[netip.Addr]time.Time)
-	for _, a := range s.FrontendAddrs(nil) {
+	for _, a := range sp.FrontendAddrs(nil) {
 		holds[a] = time.Now().Add(flow.MaxHold) // FetchAddrs gives up earlier.
 	}
-	held := datapath.State{Services: s.Endpoints(nil), Keys: s.Keyring.Signers(), Settings: datapath.Settings{Timeouts: s.Timeouts, Holds: holds}}
+	held := datapath.State{Services: sp.Endpoints(nil), Keys: sp.Keyring.Signers(), Settings: datapath.Settings{Timeouts: sp.Timeouts, Holds: holds}}
 	if err := parts.Datapath.Apply(held); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Services", err))
 	}
 	defer programCalls.Begin().End()        // Node.Close need not wait for this.
 	silent := slog.New(slog.DiscardHandler) // The router logs the missing addresses when it looks for them itself.
-	standby.FetchAddrs(new(frontends.Own).Next(s.Addresses(nil), parts.Network, silent))
+	standby.FetchAddrs(new(frontends.Own).Next(sp.Addresses(nil), parts.Network, silent))
 	return nil
 }
 
 // init creates the components around the engine. The control channel will serve mux. After a success, the caller must run
 // or close the transport.
 func (c *components) init(mux *http.ServeMux) (err error) {
-	log := c.cfg.Logger
+	log := c.firstSpec.Logger
 	c.inbox = newInbox(c.state)
 	c.guards = userfunc.New(log, c.owner.ProgramCalls)
 	c.lag = new(datapath.Lag)
-	probesInUserspace := c.parts.DatapathKind == spec.Userspace && !c.cfg.NoPathCheck
+	probesInUserspace := c.parts.DatapathKind == spec.Userspace && !c.firstSpec.NoPathCheck
 	c.prober = probe.New(probe.Config{
 		Offloads:  c.parts.DatapathKind == spec.BPF || probesInUserspace,
-		NoProbes:  c.cfg.NoPathCheck,
-		Mode:      c.cfg.ForwardingMode,
+		NoProbes:  c.firstSpec.NoPathCheck,
+		Mode:      c.firstSpec.ForwardingMode,
 		Send:      c.parts.Datapath.SendProbe,
 		Log:       log,
 		Completed: c.engine.Control().Evidence.CompletedHandshakes,
 	})
 	c.table = reports.NewTable(reports.TableConfig{
-		Period:       c.cfg.Period,
+		Period:       c.firstSpec.Period,
 		Live:         c.engine.Live,
 		UpdateCounts: c.engine.Control().Load.Refresh,
 		MaxHosts:     spec.MaxPeers,
@@ -190,12 +190,12 @@ func (c *components) init(mux *http.ServeMux) (err error) {
 	})
 	c.monitor = checks.NewMonitor(c.parts.Network, log)
 	c.channel, err = rpc.New(rpc.Config{
-		ID:       c.cfg.ID,
-		Keys:     c.cfg.Keyring,
+		ID:       c.firstSpec.ID,
+		Keys:     c.firstSpec.Keyring,
 		Listener: c.parts.Listener,
 		Dial:     c.dialPeer,
 		Known: func(from netip.Addr) bool {
-			return isKnownPeer(c.table, c.state.Load().cluster, netip.AddrPortFrom(from, c.cfg.TunnelPort))
+			return isKnownPeer(c.table, c.state.Load().cluster, netip.AddrPortFrom(from, c.firstSpec.TunnelPort))
 		},
 		Handler: mux,
 		Log:     log,
@@ -209,17 +209,17 @@ func (c *components) init(mux *http.ServeMux) (err error) {
 		Connections:       c.flows.Connections,
 		TakeProvenClients: c.parts.Datapath.TakeProvenClients,
 		Call:              c.channel.Call,
-		File:              c.cfg.PersistenceFile,
+		File:              c.firstSpec.PersistenceFile,
 		Log:               log,
 	})
-	own := reports.NoticesConfig{ID: c.cfg.ID, Incarnation: c.incarnation, Keys: c.cfg.Keyring}
+	own := reports.NoticesConfig{ID: c.firstSpec.ID, Incarnation: c.incarnation, Keys: c.firstSpec.Keyring}
 	c.notifier = notices.New(own, c.engine, c.parts.Tunnel, c.parts.Datapath)
 
 	// A transport must know who this host is. The loop adds the rest of the report before the transport runs.
-	if err := c.table.SetSelf(reports.Self{Cluster: c.cfg.Cluster, ID: c.cfg.ID, Incarnation: c.incarnation}); err != nil {
+	if err := c.table.SetSelf(reports.Self{Cluster: c.firstSpec.Cluster, ID: c.firstSpec.ID, Incarnation: c.incarnation}); err != nil {
 		return err
 	}
-	c.transport, err = platform.OpenTransport(c.cfg, c.owner.PeerNames, c.table, reportSocket{c.parts.Reports, c.state})
+	c.transport, err = platform.OpenTransport(c.firstSpec, c.owner.PeerNames, c.table, reportSocket{c.parts.Reports, c.state})
 	return err
 }
 

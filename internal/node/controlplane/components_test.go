@@ -82,12 +82,12 @@ func singleNodeParts() (node.Config, platform.Parts) {
 }
 
 // newRouter returns a router for a node's configuration, which has yet to run.
-func newRouter(cfg node.Config, parts platform.Parts) (*controlplane.Router, error) {
-	s, err := door.Source(cfg)(nil)
+func newRouter(cfg node.Config, parts platform.Parts) (*controlplane.ManualRouter, error) {
+	sp, err := door.Source(cfg)(nil)
 	if err != nil {
 		return nil, err
 	}
-	return controlplane.NewRouter(*s, parts)
+	return controlplane.NewRouter(*sp, parts)
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.

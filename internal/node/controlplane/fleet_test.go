@@ -111,7 +111,7 @@ type fleetHost struct {
 
 	hasPinged atomic.Bool
 
-	router *controlplane.Router // nil while none runs
+	router *controlplane.ManualRouter // nil while none runs
 	stop   func()
 
 	mu      sync.Mutex

@@ -19,27 +19,27 @@ const pathInspect = "/inspect"
 
 // The methods in this file implement inspect.Source, which explains them.
 
-func (r *Instance) Members() []reports.Member {
+func (r *Router) Members() []reports.Member {
 	return r.table.Members(time.Now())
 }
 
-func (r *Instance) Call(ctx context.Context, host, path string, request, response any) error {
+func (r *Router) Call(ctx context.Context, host, path string, request, response any) error {
 	return r.callProgram(ctx, host, pathInspect+path, request, response)
 }
 
-func (r *Instance) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+func (r *Router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return r.engine.Control().Placement.Hash(proto, key)
 }
 
-func (r *Instance) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
+func (r *Router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
 	key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
 	if host, found := r.engine.Control().Bindings.Find(proto, key, time.Now()); found {
-		return cmp.Or(host.ID, r.cfg.ID), true
+		return cmp.Or(host.ID, r.firstSpec.ID), true
 	}
 	return "", false
 }
 
-func (r *Instance) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
+func (r *Router) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
 	balancesPeers := slices.ContainsFunc(r.state.Load().spec.Services, func(s spec.Service) bool {
 		return s.Name == service && s.BalancePeers
 	})
@@ -48,7 +48,7 @@ func (r *Instance) IsDirect(service string, client netip.Addr) (isListed, isPeer
 	return isListed, isPeer
 }
 
-func (r *Instance) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
+func (r *Router) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 	pinging, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	responded, refused := r.channel.Ping(pinging, node)
@@ -64,6 +64,6 @@ func (r *Instance) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 	return doctor.NoReply
 }
 
-func (r *Instance) IsIsolated(ctx context.Context) bool {
+func (r *Router) IsIsolated(ctx context.Context) bool {
 	return r.parts.Network.IsIsolated(ctx)
 }

@@ -26,12 +26,12 @@ const (
 // gracePeriod returns gracePeriods report periods as a duration, but at least five times cluster.SyncPatience. That
 // minimum leaves room for several syncs that fail quickly. A peer that hangs is given up only after its second sync has
 // timed out, which takes 20 s.
-func gracePeriod(c *spec.Spec) time.Duration {
-	return max(gracePeriods*c.Period, 5*cluster.SyncPatience)
+func gracePeriod(sp *spec.Spec) time.Duration {
+	return max(gracePeriods*sp.Period, 5*cluster.SyncPatience)
 }
 
 // checkInterval is the time between two calls of checkHost.
-func checkInterval(c *spec.Spec) time.Duration { return min(c.Period, 500*time.Millisecond) }
+func checkInterval(sp *spec.Spec) time.Duration { return min(sp.Period, 500*time.Millisecond) }
 
 // A schedule says when the loop's work is due.
 type schedule struct {
@@ -46,13 +46,13 @@ type schedule struct {
 
 // endRound sets when the next round may begin and when it is due, after a round that began at a given time.
 // The regular tick is brought forward if the machine has a deadline before it, or if this host joins before it.
-func (s *schedule) endRound(began time.Time, st *loopState, cfg *spec.Spec) {
-	untilTick := cadence.Wait(began, min(checkInterval(cfg), cadence.Period))
+func (s *schedule) endRound(began time.Time, st *loopState, sp *spec.Spec) {
+	untilTick := cadence.Wait(began, min(checkInterval(sp), cadence.Period))
 	s.tickAt = earlier(began.Add(untilTick), st.cluster.Next)
 	if st.joining {
 		s.tickAt = earlier(s.tickAt, s.joinAt)
 	}
-	longestPause := cfg.Period / 4
+	longestPause := sp.Period / 4
 	s.mayRoundAt = s.rounds.Done(began, longestPause)
 }
 
@@ -77,7 +77,7 @@ const readsPerPeriod = 10
 // report has arrived. It also decides for how long the next reports may queue up.
 func (l *loop) readReports(st *loopState) {
 	if l.parts.CatchUp != nil {
-		l.parts.CatchUp(chooseReportPause(st, l.cfg.Period), checkInterval(l.cfg)/readsPerPeriod)
+		l.parts.CatchUp(chooseReportPause(st, l.firstSpec.Period), checkInterval(l.firstSpec)/readsPerPeriod)
 	}
 }
 

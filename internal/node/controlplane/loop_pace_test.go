@@ -18,7 +18,7 @@ import (
 
 // A command must not wait for the pause between two rounds, and an event must not end it.
 func TestPauseTakesCommandsAndNothingElse(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		began := time.Now()
 		n.loop.mayRoundAt = began.Add(time.Second)
 		lastRound := func() time.Time { return n.state.Load().cluster.Now }
@@ -40,21 +40,21 @@ func TestPauseTakesCommandsAndNothingElse(t *testing.T) {
 
 // Commands build pickers, too. But only rounds learn of failed peers, so commands must not hide that these have stopped.
 func TestCommandsDoNotHideThatTheRoundsHaveStopped(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg := *n.cfg
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Policy: alwaysThePeer}}
-		require.NoError(t, n.Reload(cfg))
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp := *n.firstSpec
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(sp))
 		awaitPeer(t, n, "web")
 		isRedirected := func(client string) bool {
 			n.sendHeartbeat(time.Now())
-			syn := dprtest.TCP(addrPorts(client)[0], netip.AddrPortFrom(cfg.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
+			syn := dprtest.TCP(addrPorts(client)[0], netip.AddrPortFrom(sp.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
 			return n.process(syn) == dpr.ToPeer
 		}
 		n.loop.rebuildPickers()
 		require.True(t, isRedirected("203.0.113.1:1"), "the control")
 
 		awaitPeer(t, n, "web") // Seconds pass without a round.
-		require.NoError(t, n.Reload(cfg))
+		require.NoError(t, n.Reload(sp))
 		require.False(t, isRedirected("203.0.113.1:2"), "after a reload")
 		n.drain(status.Drains{Drain: status.Drain{NoNewFlows: true}})
 		require.False(t, isRedirected("203.0.113.1:3"), "after a drain")

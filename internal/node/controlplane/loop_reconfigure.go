@@ -47,10 +47,10 @@ func (l *loop) retire(host string) {
 }
 
 // reconfigure replaces the specification, or leaves the old one in effect. The new one has passed validateReplacements.
-func (l *loop) reconfigure(cfg *spec.Spec) error {
+func (l *loop) reconfigure(sp *spec.Spec) error {
 	old := l.state.Load().revision
-	next := l.nextRevision(old, cfg)
-	undoLearning, isLearning := l.pickers.StartLearning(old.spec, old.endpoints(), cfg)
+	next := l.nextRevision(old, sp)
+	undoLearning, isLearning := l.pickers.StartLearning(old.spec, old.endpoints(), sp)
 	if isLearning {
 		// A service that only gets another port has a picker already, which would redirect that port's sessions.
 		l.updatePickers()
@@ -63,7 +63,7 @@ func (l *loop) reconfigure(cfg *spec.Spec) error {
 		}
 		return err
 	}
-	cfg.WarnOfUnbalancedAddrs(l.parts.Network, old.spec.ListUnbalancedAddrs(l.parts.Network))
+	sp.WarnOfUnbalancedAddrs(l.parts.Network, old.spec.ListUnbalancedAddrs(l.parts.Network))
 	return nil
 }
 
@@ -89,8 +89,8 @@ func (l *loop) replaceSpec(old, next revision) error {
 
 // serviceField returns how errors name a service's entry in Config.Services, or "Services" if the service is not
 // listed.
-func serviceField(c *spec.Spec, service string) string {
-	if i := slices.IndexFunc(c.Services, func(s spec.Service) bool { return s.Name == service }); i >= 0 {
+func serviceField(sp *spec.Spec, service string) string {
+	if i := slices.IndexFunc(sp.Services, func(s spec.Service) bool { return s.Name == service }); i >= 0 {
 		return setting.Item("Services", i)
 	}
 	return "Services"
@@ -102,27 +102,27 @@ func serviceField(c *spec.Spec, service string) string {
 // It must reach the kernel only through the parts, since the loop's thread may be in another network namespace. That is
 // so in every test with real hosts, such as TestNoServices.
 func (l *loop) applySpec(next revision) (err error) {
-	s := next.spec
+	sp := next.spec
 	draft := *l.state.Load()
 	draft.revision = next
-	draft.own = draft.own.Next(s.Addresses(next.formerServices), l.parts.Network, l.cfg.Logger)
+	draft.own = draft.own.Next(sp.Addresses(next.formerServices), l.parts.Network, l.firstSpec.Logger)
 	draft.noTakeover = l.reporter.whyNoTakeover(&draft)
 	if draft.applied, err = l.wireDraft(&draft, wiring.Peers); err != nil {
 		return err
 	}
-	if err := l.attachCounters(s); err != nil {
+	if err := l.attachCounters(sp); err != nil {
 		return err
 	}
-	if err := l.engine.SetTimeouts(s.Timeouts); err != nil {
+	if err := l.engine.SetTimeouts(sp.Timeouts); err != nil {
 		return err
 	}
-	if err := l.setKeys(s); err != nil {
+	if err := l.setKeys(sp); err != nil {
 		return err
 	}
-	if err := l.setTargets(s); err != nil {
+	if err := l.setTargets(sp); err != nil {
 		return err
 	}
-	l.monitor.SetServices(s.Services)
+	l.monitor.SetServices(sp.Services)
 	if err := l.reporter.report(&draft); err != nil {
 		return err
 	}
@@ -132,8 +132,8 @@ func (l *loop) applySpec(next revision) (err error) {
 
 // attachCounters gives the engine the datapath's connection counters of each service. If the datapath has none for a
 // service, the engine counts that service's connections itself.
-func (l *loop) attachCounters(s *spec.Spec) error {
-	for _, service := range s.Services {
+func (l *loop) attachCounters(sp *spec.Spec) error {
+	for _, service := range sp.Services {
 		sockets := l.parts.Datapath.Sockets(service.Name)
 		if sockets.Live == nil {
 			continue
@@ -146,13 +146,13 @@ func (l *loop) attachCounters(s *spec.Spec) error {
 }
 
 // setKeys passes the keys to all parts but the datapath, which gets them from the wiring.
-func (l *loop) setKeys(s *spec.Spec) error {
-	if err := l.parts.Tunnel.SetKeys(s.Keys...); err != nil {
+func (l *loop) setKeys(sp *spec.Spec) error {
+	if err := l.parts.Tunnel.SetKeys(sp.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	l.transport.SetKeys(s.Keyring)
-	l.notifier.SetKeys(s.Keyring)
-	return l.channel.SetKeys(s.Keyring)
+	l.transport.SetKeys(sp.Keyring)
+	l.notifier.SetKeys(sp.Keyring)
+	return l.channel.SetKeys(sp.Keyring)
 }
 
 // dropUnused drops the removed services whose last connection has ended.
@@ -169,18 +169,18 @@ func (l *loop) dropUnused() {
 		return
 	}
 	if err := l.replaceSpec(old, next); err != nil {
-		l.cfg.Logger.Error("cannot remove former services", "err", err)
+		l.firstSpec.Logger.Error("cannot remove former services", "err", err)
 	}
 }
 
 // nextRevision returns what replaces old when a specification takes effect. A service that loses an address or a port while
 // it has connections is kept in formerServices.
-func (c *components) nextRevision(old revision, cfg *spec.Spec) revision {
-	next := revision{spec: cfg, reconfiguredAt: time.Now(), directSince: old.directSince}
-	if !maps.EqualFunc(listDirect(cfg), listDirect(old.spec), slices.Equal) {
+func (c *components) nextRevision(old revision, sp *spec.Spec) revision {
+	next := revision{spec: sp, reconfiguredAt: time.Now(), directSince: old.directSince}
+	if !maps.EqualFunc(listDirect(sp), listDirect(old.spec), slices.Equal) {
 		next.directSince = time.Now().Add(rolloutTime)
 	}
-	next.bindsSince = listBindsSince(old, cfg.Services, time.Now())
+	next.bindsSince = listBindsSince(old, sp.Services, time.Now())
 	c.engine.Control().Load.Refresh(time.Now())
 	for _, was := range slices.Concat(old.formerServices, old.spec.Services) {
 		losesEndpoints := len(was.EndpointsNotIn(next.endpoints())) > 0
@@ -209,11 +209,11 @@ func listBindsSince(old revision, services []spec.Service, now time.Time) map[st
 
 // validateReplacements returns an error if a service of a specification would break connections of a present or former one. It may read
 // all flows, so the loop must not call it.
-func (c *components) validateReplacements(st *loopState, cfg *spec.Spec) error {
+func (c *components) validateReplacements(st *loopState, sp *spec.Spec) error {
 	c.engine.Control().Load.Refresh(time.Now())
 	for _, was := range slices.Concat(st.formerServices, st.spec.Services) {
-		for i := range cfg.Services {
-			if err := c.validateReplacement(&was, &cfg.Services[i], st); err != nil {
+		for i := range sp.Services {
+			if err := c.validateReplacement(&was, &sp.Services[i], st); err != nil {
 				return fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
 			}
 		}
@@ -297,12 +297,12 @@ func countRedirected(members []reports.Member, open map[string]map[string]int, s
 }
 
 // setTargets tells the transport where reports go, or through which hosts it finds the others.
-func (l *loop) setTargets(s *spec.Spec) error {
+func (l *loop) setTargets(sp *spec.Spec) error {
 	if g, ok := l.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
-		return g.SetSeeds(s.Peers)
+		return g.SetSeeds(sp.Peers)
 	}
-	if b, ok := l.transport.(*reports.Broadcaster); ok && s.Transport == nil {
-		return b.SetTargets(s.ReportTargets(l.owner.PeerNames))
+	if b, ok := l.transport.(*reports.Broadcaster); ok && sp.Transport == nil {
+		return b.SetTargets(sp.ReportTargets(l.owner.PeerNames))
 	}
 	return nil
 }
@@ -311,9 +311,9 @@ func (l *loop) setTargets(s *spec.Spec) error {
 const rolloutTime = time.Minute
 
 // listDirect returns the direct clients of each service that has some.
-func listDirect(s *spec.Spec) map[string][]netip.Prefix {
+func listDirect(sp *spec.Spec) map[string][]netip.Prefix {
 	all := make(map[string][]netip.Prefix)
-	for _, service := range s.Services {
+	for _, service := range sp.Services {
 		if len(service.Direct) > 0 {
 			all[service.Name] = service.Direct
 		}

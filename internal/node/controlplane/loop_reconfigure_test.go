@@ -20,18 +20,18 @@ import (
 
 func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
 	for _, step := range []string{"check", "apply"} {
-		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-			k, cfg, policy := new(failingSystem), *n.cfg, new(spyPolicy)
+		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+			k, sp, policy := new(failingSystem), *n.firstSpec, new(spyPolicy)
 			n.useSystem(k)
-			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: policy}}
-			require.NoError(t, n.Reload(cfg))
+			sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: policy}}
+			require.NoError(t, n.Reload(sp))
 			join(n)
 			time.Sleep(flow.SessionLearningTime)
 			n.Refresh()
 
-			cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: policy}}
+			sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: policy}}
 			k.failing, policy.last = step, nil
-			require.ErrorContains(t, n.Reload(cfg), step+" failed")
+			require.ErrorContains(t, n.Reload(sp), step+" failed")
 			require.NotNil(t, policy.last, "the policy places the flows")
 			require.True(t, k.settings.Treatments["dns"].KnowsSessions)
 		})
@@ -40,12 +40,12 @@ func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
 
 // The next router trusts the endpoints of the checkpoint, and learns the UDP sessions at all others.
 func TestReloadRewritesTheCheckpoint(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		k, cfg := new(failingSystem), *n.cfg
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		k, sp := new(failingSystem), *n.firstSpec
 		n.useSystem(k)
 		n.parts.Pinned = true
 		saved := func() (names []string) {
-			last := decodeCheckpoint(cfg.Cluster, k.settings.Checkpoint, cfg.Logger)
+			last := decodeCheckpoint(sp.Cluster, k.settings.Checkpoint, sp.Logger)
 			require.Len(t, last.Records, 1)
 			for _, s := range last.Endpoints {
 				names = append(names, s.Name)
@@ -56,18 +56,18 @@ func TestReloadRewritesTheCheckpoint(t *testing.T) {
 		require.Equal(t, []string{"web"}, saved())
 
 		mail, dns := spec.Service{Name: "mail", Ports: spectest.Ports(25, 25)}, spec.Service{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}
-		cfg.Services = []spec.Service{mail, dns}
-		require.NoError(t, n.Reload(cfg))
+		sp.Services = []spec.Service{mail, dns}
+		require.NoError(t, n.Reload(sp))
 		require.Equal(t, []string{"mail"}, saved(), "the sessions of dns are not known yet")
 		time.Sleep(flow.SessionLearningTime)
 		n.Refresh()
 		require.Equal(t, []string{"mail", "dns"}, saved())
 
-		cfg.Services = []spec.Service{mail}
+		sp.Services = []spec.Service{mail}
 		k.failing = "foreign"
-		require.Error(t, n.Reload(cfg))
+		require.Error(t, n.Reload(sp))
 		require.Equal(t, []string{"mail", "dns"}, saved())
-		require.NoError(t, n.Reload(cfg))
+		require.NoError(t, n.Reload(sp))
 		require.Equal(t, []string{"mail"}, saved())
 	})
 }
@@ -83,7 +83,7 @@ func (w watchedSystem) Apply(s datapath.State) error { return w.apply(s) }
 // The responder and the status read the state while the loop reloads.
 func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 	for _, refusal := range []error{nil, errors.New("map is full")} {
-		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 			before, after := ips("192.0.2.1"), ips("192.0.2.7")
 			n.useSystem(watchedSystem{apply: func(s datapath.State) error {
 				require.Equal(t, before, n.state.Load().own.Addrs())
@@ -93,9 +93,9 @@ func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 				}
 				return nil
 			}})
-			cfg := *n.cfg
-			cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: after}}
-			require.ErrorIs(t, n.Reload(cfg), refusal)
+			sp := *n.firstSpec
+			sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: after}}
+			require.ErrorIs(t, n.Reload(sp), refusal)
 
 			want := after
 			if refusal != nil {
@@ -110,13 +110,13 @@ func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 
 // The server may have sessions at a UDP port that a reload adds. The service's old picker must never see their datagrams.
 func TestReloadStopsThePickerBeforeItAddsAUDPPort(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		verdictAt := func(port uint16) dpr.Verdict {
-			return n.process(dprtest.UDP(addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.cfg.Addr, port), dprtest.Options{}))
+			return n.process(dprtest.UDP(addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.firstSpec.Addr, port), dprtest.Options{}))
 		}
-		cfg := *n.cfg
-		cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: alwaysThePeer}}
-		require.NoError(t, n.Reload(cfg))
+		sp := *n.firstSpec
+		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(sp))
 		awaitPeer(t, n, "dns")
 		require.Equal(t, dpr.ToPeer, verdictAt(53), "the control")
 
@@ -125,8 +125,8 @@ func TestReloadStopsThePickerBeforeItAddsAUDPPort(t *testing.T) {
 			first = append(first, verdictAt(54))
 			return nil
 		}})
-		cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: alwaysThePeer}}
-		require.NoError(t, n.Reload(cfg))
+		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 54), Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(sp))
 		require.Equal(t, []dpr.Verdict{dpr.ToStack}, first)
 	})
 }
@@ -140,13 +140,13 @@ func (slowLister) ServedFlows(_, _ []netip.Addr) ([]dpr.Flow, error) {
 }
 
 func TestLoopGoesOnWhileAReloadListsTheFlows(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		n.useSystem(slowLister{})
 		serveCommands(t, n)
-		cfg := *n.cfg
-		cfg.Services = []spec.Service{{Name: "www", Ports: spectest.Ports(80, 80)}}
+		sp := *n.firstSpec
+		sp.Services = []spec.Service{{Name: "www", Ports: spectest.Ports(80, 80)}}
 		reloaded := make(chan error)
-		go func() { reloaded <- n.Reconfigure(cfg) }()
+		go func() { reloaded <- n.Reconfigure(sp) }()
 		began := <-time.After(time.Second)
 		n.FollowDrains()
 		waited := time.Since(began)
@@ -156,30 +156,30 @@ func TestLoopGoesOnWhileAReloadListsTheFlows(t *testing.T) {
 }
 
 func TestOnlyItsOwnConnectionsKeepAPortInItsService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg := *n.cfg
-		cfg.Services = []spec.Service{{Name: "web", Ports: append(spectest.Ports(80, 80), spectest.Ports(8080, 8080)...)}}
-		require.NoError(t, n.Reload(cfg))
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp := *n.firstSpec
+		sp.Services = []spec.Service{{Name: "web", Ports: append(spectest.Ports(80, 80), spectest.Ports(8080, 8080)...)}}
+		require.NoError(t, n.Reload(sp))
 		redirected := addRedirectedFlow(n, "203.0.113.1:1")
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(8080, 8080)}, {Name: "admin", Ports: spectest.Ports(80, 80)}}
-		require.ErrorIs(t, n.Reload(cfg), spec.ErrPortBusy)
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "admin", Ports: spectest.Ports(8080, 8080)}}
-		require.NoError(t, n.Reload(cfg))
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(8080, 8080)}, {Name: "admin", Ports: spectest.Ports(80, 80)}}
+		require.ErrorIs(t, n.Reload(sp), spec.ErrPortBusy)
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "admin", Ports: spectest.Ports(8080, 8080)}}
+		require.NoError(t, n.Reload(sp))
 		require.Equal(t, dpr.ToPeer, n.process(dprtest.TCP(redirected.Client, redirected.Frontend, dprtest.Options{Flags: dprtest.ACK})))
 	})
 }
 
 // The peers still bind the clients that one service has just made direct, even if another had them in its list.
 func TestDirectClientsMoveToAnotherService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg, monitors := *n.cfg, []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp, monitors := *n.firstSpec, []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
 		reload := func(ofWeb, ofMail []netip.Prefix) time.Time {
 			time.Sleep(time.Second)
-			cfg.Services = []spec.Service{
+			sp.Services = []spec.Service{
 				{Name: "web", Ports: spectest.Ports(80, 80), Direct: ofWeb},
 				{Name: "mail", Ports: spectest.Ports(25, 25), Direct: ofMail},
 			}
-			require.NoError(t, n.Reload(cfg))
+			require.NoError(t, n.Reload(sp))
 			return n.state.Load().directSince
 		}
 		require.Zero(t, reload(nil, nil))

@@ -11,7 +11,7 @@ import (
 // as a reload would.
 func (l *loop) prepare() error {
 	first := l.state.Load().spec
-	own := new(frontends.Own).Next(first.Addresses(nil), l.parts.Network, l.cfg.Logger)
+	own := new(frontends.Own).Next(first.Addresses(nil), l.parts.Network, l.firstSpec.Logger)
 	l.publish(func(st *loopState) {
 		st.applied = l.wiring.Applied()
 		st.own = own
@@ -20,7 +20,7 @@ func (l *loop) prepare() error {
 
 	// The datapath removes the inherited state that its first Apply leaves out. So the cluster.Machine must first learn
 	// of the peers and the takeovers that the previous router has left.
-	inherited := decodeCheckpoint(l.cfg.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.cfg.Logger)
+	inherited := decodeCheckpoint(l.firstSpec.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.firstSpec.Logger)
 	l.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
 	l.rememberPeers(inherited.Records)
 	l.knowsPeers = len(inherited.Records) > 0 && !inherited.mayLackUDPFlows(first, l.parts.DatapathKind)

@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// This file has the loop's share of a stop. Instance.stop has the order of all steps.
+// This file has the loop's share of a stop. Router.stop has the order of all steps.
 
 // beginClose finds the servers that end with this router, and reports them to the peers as unhealthy. It also decides whether
 // the router resets its redirected connections. A router that has failed never does, since the node may start the next.
@@ -56,7 +56,7 @@ func (l *loop) resetRedirected(ctx context.Context) (ended int) {
 	}
 	ended, err := l.parts.Datapath.Abort(frontends)
 	if err != nil && l.loggedErrors.IsNew(err.Error(), time.Now()) {
-		l.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
+		l.firstSpec.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
 	}
 	return ended
 }

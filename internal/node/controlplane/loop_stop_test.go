@@ -17,12 +17,12 @@ import (
 )
 
 // awaitPeer lets the peer of withPeer report a service until it may get flows, and ends this host's joining.
-func awaitPeer(t *testing.T, n *Router, service string) {
+func awaitPeer(t *testing.T, n *ManualRouter, service string) {
 	b := n.state.Load().applied.Peers["b"]
 	report := reports.Report{ID: "b", Incarnation: 1, Weight: 1, Node: b.Node, Frontends: b.Frontends}
 	report.Services = []reports.ServiceReport{{ID: reports.HashService(service), Healthy: true, Weight: 1, Frontends: b.Frontends}}
 	for range 10 {
-		now := <-time.After(n.cfg.Period)
+		now := <-time.After(n.firstSpec.Period)
 		report.Seq = uint64(now.UnixMilli())
 		require.NoError(t, n.table.Receive(report, now))
 	}
@@ -32,10 +32,10 @@ func awaitPeer(t *testing.T, n *Router, service string) {
 
 // The peers avoid a host from its last report on. Its router must do the same, or a new client that dials both gets two hosts.
 func TestLastPickersSendNewStickyClientsToPeers(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg, policy := *n.cfg, new(spyPolicy)
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: policy}}
-		require.NoError(t, n.Reload(cfg))
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp, policy := *n.firstSpec, new(spyPolicy)
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: policy}}
+		require.NoError(t, n.Reload(sp))
 		awaitPeer(t, n, "web")
 		avoidsThisHost := func() bool { return policy.last.Hosts[policy.last.Self()].Flags&lb.Draining != 0 }
 		require.False(t, avoidsThisHost())
@@ -49,17 +49,17 @@ func TestLastPickersSendNewStickyClientsToPeers(t *testing.T) {
 
 // Gossip may take seconds to leave, and the router places flows meanwhile.
 func TestLastPickersOutlastASlowStop(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg := *n.cfg
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: alwaysThePeer}}
-		require.NoError(t, n.Reload(cfg))
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp := *n.firstSpec
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: alwaysThePeer}}
+		require.NoError(t, n.Reload(sp))
 		runUntilEnd(t, n.bindings.Run)
 		awaitPeer(t, n, "web")
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		require.NoError(t, n.loop.run(ended))
 		for _, client := range addrPorts("203.0.113.1:1", "203.0.113.2:1") {
-			syn := dprtest.TCP(client, netip.AddrPortFrom(cfg.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
+			syn := dprtest.TCP(client, netip.AddrPortFrom(sp.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
 			require.Equal(t, dpr.ToPeer, n.process(syn), client)
 			n.sendHeartbeat(<-time.After(3 * time.Second))
 		}
@@ -68,12 +68,12 @@ func TestLastPickersOutlastASlowStop(t *testing.T) {
 
 // A router that has reset its connections forgets its peers. They must still learn of the clients that its last packets bind.
 func TestPeersGetTheBindingsOfTheLastPackets(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *Router, s *stub) {
+	withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
-		for _, n := range []*Router{a, b} {
-			cfg := *n.cfg
-			cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute}}
-			require.NoError(t, n.Reload(cfg))
+		for _, n := range []*ManualRouter{a, b} {
+			sp := *n.firstSpec
+			sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute}}
+			require.NoError(t, n.Reload(sp))
 		}
 		awaitPeer(t, a, "web")
 		a.loop.beginClose()

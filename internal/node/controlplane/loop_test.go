@@ -41,7 +41,7 @@ import (
 // A fixture is the kernel, the network and the log of host a, and its only peer b, which the test plays.
 type fixture struct {
 	datapathtest.Idle
-	n    *Router
+	n    *ManualRouter
 	stop func()
 
 	mu sync.Mutex
@@ -180,12 +180,12 @@ func (s *fixture) dial(ctx context.Context, _ netip.AddrPort) (net.Conn, error) 
 
 // start starts a's router, which inherits what the last one has applied.
 func (s *fixture) start(t *testing.T, edit func(*spec.Spec)) {
-	cfg := spectest.Host()
-	cfg.Logger = slog.New(slog.NewTextHandler(fixtureLog{s}, nil))
+	sp := spectest.Host()
+	sp.Logger = slog.New(slog.NewTextHandler(fixtureLog{s}, nil))
 	if edit != nil {
-		edit(&cfg)
+		edit(&sp)
 	}
-	n, err := NewRouter(cfg, platform.Parts{
+	n, err := NewRouter(sp, platform.Parts{
 		Datapath: s, Network: s,
 		Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: s.dial, Pinned: true,
@@ -199,8 +199,8 @@ func (s *fixture) start(t *testing.T, edit func(*spec.Spec)) {
 }
 
 // report sends b's reports while its router runs.
-func (s *fixture) report(ctx context.Context, to *Router) {
-	for ; ctx.Err() == nil; cadence.Sleep(ctx, to.cfg.Period) {
+func (s *fixture) report(ctx context.Context, to *ManualRouter) {
+	for ; ctx.Err() == nil; cadence.Sleep(ctx, to.firstSpec.Period) {
 		s.mu.Lock()
 		s.seq++
 		seq, reporting := s.seq, s.reporting
@@ -221,9 +221,9 @@ func withFixture(t *testing.T, edit func(*spec.Spec), test func(*testing.T, *fix
 		s.start(t, edit)
 		defer func() { s.stop() }()
 		first := s.after(0)
-		require.True(t, first.holds(s.n.cfg.Addr), "a new router knows no connections")
-		later := s.after(gracePeriod(s.n.cfg) + 5*time.Second)
-		require.False(t, later.holds(s.n.cfg.Addr))
+		require.True(t, first.holds(s.n.firstSpec.Addr), "a new router knows no connections")
+		later := s.after(gracePeriod(s.n.firstSpec) + 5*time.Second)
+		require.False(t, later.holds(s.n.firstSpec.Addr))
 		require.Equal(t, 4, later.solicited, "a client that was held gets two segments, twice")
 		require.Equal(t, []string{"b"}, s.n.Status().SyncFailed)
 		require.Equal(t, "host-joined", s.events())
@@ -275,7 +275,7 @@ func TestHostDiesAndReturns(t *testing.T) {
 func TestFloatingPairDeclaresADeathOnlyIfItTakesOver(t *testing.T) {
 	for name, takesOver := range map[string]bool{"by default": true, "NoTakeover": false} {
 		t.Run(name, func(t *testing.T) {
-			withFixture(t, func(c *spec.Spec) { c.NoTakeover = !takesOver }, func(t *testing.T, s *fixture) {
+			withFixture(t, func(sp *spec.Spec) { sp.NoTakeover = !takesOver }, func(t *testing.T, s *fixture) {
 				s.with(func(now *fixtureState) { now.floating = true })
 				s.with(switchOff)
 				later := s.after(time.Minute)
@@ -292,9 +292,9 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		taken bool
 	}{
 		"by default":               {nil, true},
-		"NoTakeover":               {func(c *spec.Spec) { c.NoTakeover = true }, false},
-		"outside of AliasPrefixes": {func(c *spec.Spec) { c.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")} }, false},
-		"this host has it, too":    {func(c *spec.Spec) { c.Services[0].Addrs = []netip.Addr{c.Addr, peerAddr} }, false},
+		"NoTakeover":               {func(sp *spec.Spec) { sp.NoTakeover = true }, false},
+		"outside of AliasPrefixes": {func(sp *spec.Spec) { sp.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")} }, false},
+		"this host has it, too":    {func(sp *spec.Spec) { sp.Services[0].Addrs = []netip.Addr{sp.Addr, peerAddr} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFixture(t, tt.edit, func(t *testing.T, s *fixture) {
@@ -319,9 +319,9 @@ func TestWhatEndsATakeover(t *testing.T) {
 		"the limit": func(*fixture) { <-time.After(time.Minute) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			limit := func(c *spec.Spec) {
+			limit := func(sp *spec.Spec) {
 				if name == "the limit" {
-					c.TakeoverLimit = time.Minute
+					sp.TakeoverLimit = time.Minute
 				}
 			}
 			withFixture(t, limit, func(t *testing.T, s *fixture) {
@@ -413,7 +413,7 @@ func TestNextRouterInheritsPeersAndTakeovers(t *testing.T) {
 }
 
 func TestRouterOfAnotherClusterInheritsNothing(t *testing.T) {
-	named := func(name string) func(*spec.Spec) { return func(c *spec.Spec) { c.Cluster = name } }
+	named := func(name string) func(*spec.Spec) { return func(sp *spec.Spec) { sp.Cluster = name } }
 	for name, peers := range map[string]int{"blue": 1, "green": 0} {
 		withFixture(t, named("blue"), func(t *testing.T, s *fixture) {
 			s.takeOver(t)
@@ -436,8 +436,8 @@ func TestGossipLearnsTheLastRoutersPeers(t *testing.T) {
 	withFixture(t, nil, func(t *testing.T, s *fixture) {
 		s.stop()
 		gossip := &rememberingTransport{noReports: noReports{Broadcaster: new(reports.Broadcaster)}}
-		s.start(t, func(c *spec.Spec) {
-			c.Transport = func(reports.TransportConfig) (reports.Transport, error) { return gossip, nil }
+		s.start(t, func(sp *spec.Spec) {
+			sp.Transport = func(reports.TransportConfig) (reports.Transport, error) { return gossip, nil }
 		})
 		require.Equal(t, []netip.Addr{peerAddr}, gossip.remembered)
 	})
@@ -455,7 +455,7 @@ func TestAddressThatCannotBeCapturedIsNotAnnounced(t *testing.T) {
 
 func TestLostAddressIsLoggedOnce(t *testing.T) {
 	withFixture(t, nil, func(t *testing.T, s *fixture) {
-		for _, lost := range [][]netip.Addr{{s.n.cfg.Addr}, {s.n.cfg.Addr}, nil} {
+		for _, lost := range [][]netip.Addr{{s.n.firstSpec.Addr}, {s.n.firstSpec.Addr}, nil} {
 			s.with(func(s *fixtureState) { s.lost = lost })
 			s.after(time.Second)
 			require.Equal(t, lost, s.n.Status().Lost)
@@ -467,7 +467,7 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 func TestMoveFollowsTakeovers(t *testing.T) {
 	var moves sync.Map
 	move := func(ctx context.Context, a netip.Addr) error { moves.Store(a, ctx); return nil }
-	withFixture(t, func(c *spec.Spec) { c.MoveAddr = move }, func(t *testing.T, s *fixture) {
+	withFixture(t, func(sp *spec.Spec) { sp.MoveAddr = move }, func(t *testing.T, s *fixture) {
 		s.takeOver(t)
 		moving, _ := moves.Load(peerAddr)
 		require.NoError(t, moving.(context.Context).Err())
@@ -478,7 +478,7 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 }
 
 func TestReportsNeedVerifying(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *Router, s *stub) {
+	withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
 		verify := func(id string, incarnation uint64) []bool {
 			host := reports.Member{ID: id, Node: a.state.Load().applied.Peers["b"].Node}
@@ -540,11 +540,11 @@ func BenchmarkManyPeers(b *testing.B) {
 // jobs are the router's work that depends on the number of peers, by name.
 func withManyPeers(t testing.TB, peers int) (report func(), jobs map[string]func()) {
 	caller := netip.MustParseAddrPort("192.0.2.2:6080")
-	cfg := spectest.Host()
-	cfg.Addr = netip.MustParseAddr("198.18.0.1")
-	cfg.Peers = []string{caller.String()}
-	cfg.Logger = slog.New(slog.DiscardHandler)
-	n, err := NewRouter(cfg, platform.Parts{DatapathKind: spec.BPF,
+	sp := spectest.Host()
+	sp.Addr = netip.MustParseAddr("198.18.0.1")
+	sp.Peers = []string{caller.String()}
+	sp.Logger = slog.New(slog.DiscardHandler)
+	n, err := NewRouter(sp, platform.Parts{DatapathKind: spec.BPF,
 		Datapath: datapathtest.Idle{}, Network: datapathtest.Idle{},
 		Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },

@@ -88,7 +88,7 @@ func (stubTunnel) Stats() gue.Stats {
 	return gue.Stats{Sent: 1, Dropped: map[string]uint64{"short": 2}}
 }
 
-func (s *stub) node(t *testing.T) *Router { return s.nodeWith(t, spectest.Host()) }
+func (s *stub) node(t *testing.T) *ManualRouter { return s.nodeWith(t, spectest.Host()) }
 
 func (s *stub) parts() platform.Parts {
 	system := &replaceableSystem{s}
@@ -105,22 +105,22 @@ func (s *stub) parts() platform.Parts {
 	}
 }
 
-func (s *stub) nodeWith(t *testing.T, cfg spec.Spec) *Router {
-	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1<<14
-	n, err := NewRouter(cfg, s.parts())
+func (s *stub) nodeWith(t *testing.T, sp spec.Spec) *ManualRouter {
+	sp.Logger, sp.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1<<14
+	n, err := NewRouter(sp, s.parts())
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })
 	return n
 }
 
 // withPeer runs a test, on a fake clock, with a node "a" that has one peer, "b".
-func withPeer(t *testing.T, test func(*testing.T, *Router, *stub)) {
+func withPeer(t *testing.T, test func(*testing.T, *ManualRouter, *stub)) {
 	new(stub).withPeer(t, spectest.Host(), test)
 }
 
-func (s *stub) withPeer(t *testing.T, cfg spec.Spec, test func(*testing.T, *Router, *stub)) {
+func (s *stub) withPeer(t *testing.T, sp spec.Spec, test func(*testing.T, *ManualRouter, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
-		n := s.nodeWith(t, cfg)
+		n := s.nodeWith(t, sp)
 		require.NoError(t, n.table.ReceiveVerified(reports.Report{
 			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: reports.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
 			Services: []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
@@ -132,13 +132,13 @@ func (s *stub) withPeer(t *testing.T, cfg spec.Spec, test func(*testing.T, *Rout
 }
 
 // join ends the joining of a router that does not run.
-func join(n *Router) {
+func join(n *ManualRouter) {
 	n.loop.publish(func(st *loopState) { st.joining = false })
 	n.table.SetState(n.state.Load().reportedState())
 }
 
 // serveCommands lets a router that does not run take commands, until the test ends.
-func serveCommands(t *testing.T, n *Router) {
+func serveCommands(t *testing.T, n *ManualRouter) {
 	runUntilEnd(t, func(ctx context.Context) error { n.loop.pause(ctx, 24*time.Hour); return nil })
 }
 
@@ -148,14 +148,14 @@ var alwaysThePeer = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
 })
 
 // process gives the engine a client's packet.
-func (c *Router) process(data []byte) dpr.Verdict {
+func (c *ManualRouter) process(data []byte) dpr.Verdict {
 	pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
 	c.engine.Process(pkts, time.Now())
 	return pkts[0].Verdict
 }
 
 // addRedirectedFlow makes an established connection that "b" serves.
-func addRedirectedFlow(n *Router, client string) control.FlowQuery {
+func addRedirectedFlow(n *ManualRouter, client string) control.FlowQuery {
 	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 	n.engine.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: "b"}, time.Now())
 	return q
@@ -169,7 +169,7 @@ func TestStatusHasTheWarningsAboutLRO(t *testing.T) {
 // A round may notice before the packet loop that the TUN is gone. Run gives that reason, and nothing is tried again.
 func TestRoundLeavesAClosedDeviceToRun(t *testing.T) {
 	for failure, isLogged := range map[error]bool{os.ErrClosed: false, os.ErrPermission: true} {
-		withPeer(t, func(t *testing.T, n *Router, s *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
 			s.err = failure
 			s.mtu = 1400 // so that the round applies its state
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -193,7 +193,7 @@ func TestDrainBeforeRun(t *testing.T) {
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
 		for path, want := range map[int]int{9000: 9000, 132: 132, 131: 1500} { // A route below 132 bytes is unusable.
 			s.mtu = path
 			n.Refresh()
@@ -215,22 +215,22 @@ func TestMTUsFollowThePath(t *testing.T) {
 }
 
 func TestTheLinkNeedsNoTunnelHeader(t *testing.T) {
-	cfg := spectest.Host()
-	cfg.NoPathCheck = true
-	(&stub{kind: spec.BPF, mtu: 1400}).withPeer(t, cfg, func(t *testing.T, n *Router, s *stub) {
+	sp := spectest.Host()
+	sp.NoPathCheck = true
+	(&stub{kind: spec.BPF, mtu: 1400}).withPeer(t, sp, func(t *testing.T, n *ManualRouter, s *stub) {
 		require.Equal(t, 1400, s.peers[0].MTU)
 		require.Equal(t, 1400, n.Status().MTU["b"])
 	})
 }
 
 func TestRemovedServiceStaysForItsConnections(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
-		cfg := spectest.Host()
-		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+		sp := spectest.Host()
+		sp.MaxFlows, sp.Services = n.firstSpec.MaxFlows, []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
 		var live atomic.Int32
 		live.Store(1)
 		require.NoError(t, n.engine.Control().Load.SetSockets("web", control.Sockets{Live: &live}))
-		require.NoError(t, n.Reload(cfg))
+		require.NoError(t, n.Reload(sp))
 		n.loop.dropUnused()
 		require.Len(t, n.state.Load().applied.Services, 2)
 		live.Store(0)
@@ -253,10 +253,10 @@ type countingKernel struct {
 func (k countingKernel) Sockets(string) control.Sockets { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg, b, at := *n.cfg, n.state.Load().applied.Peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
-		cfg.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
-		require.NoError(t, n.Reload(cfg))
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp, b, at := *n.firstSpec, n.state.Load().applied.Peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
+		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
+		require.NoError(t, n.Reload(sp))
 		n.engine.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: flowstate.UDPFlow, Peer: "b"}, control.LaterSync, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []reports.ServiceReport{{ID: reports.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
@@ -274,13 +274,13 @@ func (keylessTunnel) SetKeys(...string) error { return errors.ErrUnsupported }
 
 // The parts have checks of their own, which Validate may fail to anticipate.
 func TestErrorsOfPartsArePassedOn(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
 		for want, spoil := range map[string]func(*spec.Spec){
-			"appears twice": func(s *spec.Spec) { s.Services = slices.Repeat(s.Services, 2) },
-			"Timeouts":      func(s *spec.Spec) { s.Timeouts.Closing = -1 },
-			"to send to":    func(s *spec.Spec) { s.Peers = []string{"192.0.2.2:0"} },
+			"appears twice": func(sp *spec.Spec) { sp.Services = slices.Repeat(sp.Services, 2) },
+			"Timeouts":      func(sp *spec.Spec) { sp.Timeouts.Closing = -1 },
+			"to send to":    func(sp *spec.Spec) { sp.Peers = []string{"192.0.2.2:0"} },
 		} {
-			next := new(*n.cfg)
+			next := new(*n.firstSpec)
 			spoil(next)
 			require.ErrorContains(t, n.loop.applySpec(revision{spec: next}), want)
 		}

@@ -47,24 +47,24 @@ type membership struct {
 }
 
 func newMembership(c *components, judge *checks.Judge, requests *caller) membership {
-	cfg := c.cfg
+	sp := c.firstSpec
 	return membership{
 		engine: c.engine, network: c.parts.Network, table: c.table, channel: c.channel, flows: c.flows,
 		prober: c.prober, judge: judge, standby: c.standby, caller: requests, inbox: c.inbox,
-		usualHold: 4 * JoinPeriods * cfg.Period, gracePeriod: gracePeriod(cfg),
+		usualHold: 4 * JoinPeriods * sp.Period, gracePeriod: gracePeriod(sp),
 
 		machine: cluster.New(cluster.Config{
-			ID:            cfg.ID,
-			Node:          netip.AddrPortFrom(cfg.Addr, cfg.TunnelPort),
+			ID:            sp.ID,
+			Node:          netip.AddrPortFrom(sp.Addr, sp.TunnelPort),
 			MaxPeers:      spec.MaxPeers,
-			Period:        cfg.Period,
-			DeadAfter:     reports.DeadPeriods * cfg.Period,
-			GracePeriod:   gracePeriod(cfg),
-			TakeoverLimit: cfg.TakeoverLimit,
-			MovesAddrs:    cfg.MoveAddr != nil,
+			Period:        sp.Period,
+			DeadAfter:     reports.DeadPeriods * sp.Period,
+			GracePeriod:   gracePeriod(sp),
+			TakeoverLimit: sp.TakeoverLimit,
+			MovesAddrs:    sp.MoveAddr != nil,
 			SameLink:      c.standby.SharesLink,
 		}),
-		log:       events.PeerLog{Logger: cfg.Logger, Period: cfg.Period, MaxPeers: spec.MaxPeers},
+		log:       events.PeerLog{Logger: sp.Logger, Period: sp.Period, MaxPeers: spec.MaxPeers},
 		actedOn:   new(cluster.Output),
 		probed:    c.prober.Results(),
 		restarted: make(map[string]time.Time),

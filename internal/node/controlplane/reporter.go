@@ -45,7 +45,7 @@ type reporter struct {
 
 func newReporter(c *components) reporter {
 	return reporter{
-		incarnation: c.incarnation, canHold: c.parts.CanHold(), checkPrivileges: c.parts.CheckPrivileges, log: c.cfg.Logger,
+		incarnation: c.incarnation, canHold: c.parts.CanHold(), checkPrivileges: c.parts.CheckPrivileges, log: c.firstSpec.Logger,
 		engine: c.engine, datapath: c.parts.Datapath, network: c.parts.Network, table: c.table,
 		notifier: c.notifier, monitor: c.monitor, standby: c.standby, guards: c.guards,
 	}
@@ -95,8 +95,8 @@ func (r *reporter) observe(st *loopState) hostFacts {
 
 // report replaces this host's entry in the load table. It also gives the notifier the services of the specification.
 func (r *reporter) report(st *loopState) error {
-	s := st.spec
-	self := s.OwnReport()
+	sp := st.spec
+	self := sp.OwnReport()
 	self.Incarnation = r.incarnation
 	self.State = st.reportedState()
 	self.Frontends = st.own.Reportable()
@@ -107,7 +107,7 @@ func (r *reporter) report(st *loopState) error {
 		service.Full = st.isTableFull || st.isBlocked // In both cases, this host cannot serve redirected flows.
 		service.Bridged = st.isBridged
 		service.Draining = st.drains.Services[service.Name] != status.Drain{}
-		if movesBoundClients(st.drains, service.Name) && s.Services[i].Persistence > 0 {
+		if movesBoundClients(st.drains, service.Name) && sp.Services[i].Persistence > 0 {
 			service.Weight = new(0) // Bound clients stay with a host that only drains, and leave one without weight.
 		}
 		service.Frontends = st.own.AsReported(service.Frontends)
@@ -117,7 +117,7 @@ func (r *reporter) report(st *loopState) error {
 		service.Unchecked = health.Unchecked
 	}
 	var watchable []notices.ServiceConfig
-	for _, service := range s.Services {
+	for _, service := range sp.Services {
 		load := r.guards.Of(service.Name).Load(service.Load)
 		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
 	}
@@ -141,8 +141,8 @@ func (r *reporter) whyNoTakeover(st *loopState) status.NoTakeover {
 }
 
 // reportHealth tells the peers at once how this host's servers are.
-func (r *reporter) reportHealth(current *spec.Spec) {
-	for _, s := range current.Services {
+func (r *reporter) reportHealth(sp *spec.Spec) {
+	for _, s := range sp.Services {
 		if health := r.monitor.Health(s.Name); !health.Unchecked {
 			r.table.SetHealth(s.Name, health.Healthy, health.Slow)
 		}

@@ -35,11 +35,11 @@ func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 }
 
 // configure makes k the kernel of a node, whose service gets the addresses.
-func (k *multihomed) configure(t *testing.T, n *Router, addrs ...string) *multihomed {
-	cfg := *n.cfg
+func (k *multihomed) configure(t *testing.T, n *ManualRouter, addrs ...string) *multihomed {
+	sp := *n.firstSpec
 	n.useSystem(k)
-	cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: ips(addrs...)}}
-	require.NoError(t, n.Reload(cfg))
+	sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: ips(addrs...)}}
+	require.NoError(t, n.Reload(sp))
 	n.loop.refreshOwnReport()
 	return k
 }
@@ -50,7 +50,7 @@ func TestAddressesThatWereNeverThere(t *testing.T) {
 	require.Equal(t, k.absent[1:], n.Status().Members[0].Frontends, "no neighbour can take over this one")
 	require.Equal(t, k.absent, n.Status().Lost)
 	require.Equal(t, ips("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
-	require.NoError(t, n.Reload(*n.cfg))
+	require.NoError(t, n.Reload(*n.firstSpec))
 	require.Empty(t, n.Status().Lost)
 }
 
@@ -90,7 +90,7 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 
 // Until its first check, only a server that is not strict counts as healthy.
 func TestStrictServerAwaitsItsFirstCheck(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
 		for _, strict := range []bool{false, true} {
 			n.state.Load().spec.Services[0].RefuseIfNoneHealthy = strict
 			n.monitor.SetServices(nil) // forgets the verdict
@@ -120,10 +120,10 @@ func TestWhyAHostTakesNothingOver(t *testing.T) {
 		"setuid, in a dry run":           {isDryRun: true, lacksPrivileges: true, want: status.LostPrivileges},
 		"setuid, where it is turned off": {isTurnedOff: true, lacksPrivileges: true, want: status.LostPrivileges},
 	} {
-		cfg := spectest.Host()
-		cfg.NoTakeover = tt.isTurnedOff
-		cfg.PausesTakeovers = tt.isDryRun
-		n := new(stub).nodeWith(t, cfg)
+		sp := spectest.Host()
+		sp.NoTakeover = tt.isTurnedOff
+		sp.PausesTakeovers = tt.isDryRun
+		n := new(stub).nodeWith(t, sp)
 		n.loop.reporter.checkPrivileges = func() platform.PrivilegeLoss { return platform.PrivilegeLoss{StopsTakeovers: tt.lacksPrivileges} }
 		n.loop.refreshOwnReport()
 		require.Equal(t, tt.want, n.Status().NoTakeover, name)

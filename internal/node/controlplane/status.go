@@ -26,13 +26,13 @@ import (
 // BriefStatus returns the part of the status that Node.Status needs: the hosts and the services. A Logger may call it, so
 // it must take no lock that is held during a reload or a log call. That excludes the datapath, the network, and the history
 // of the waits, which is locked while a Service.Load is stuck.
-func (r *Instance) BriefStatus() status.Status { return r.briefStatus(r.state.Load()) }
+func (r *Router) BriefStatus() status.Status { return r.briefStatus(r.state.Load()) }
 
-func (r *Instance) briefStatus(st *loopState) status.Status {
+func (r *Router) briefStatus(st *loopState) status.Status {
 	now := time.Now()
-	current := st.spec
+	sp := st.spec
 	s := status.Status{
-		ID:       r.cfg.ID,
+		ID:       r.firstSpec.ID,
 		State:    st.reportedState(),
 		Joining:  st.joining,
 		Drain:    st.drains.Drain,
@@ -45,8 +45,8 @@ func (r *Instance) briefStatus(st *loopState) status.Status {
 	maps.Copy(s.ServiceDrains, st.drains.Services)
 	s.Exclusions = slices.Clone(st.Exclusions)
 	r.engine.Control().Load.Refresh(now)
-	bound := r.bindings.ClientsOf(r.cfg.ID, st.KeepsClients, st.directSince)
-	for _, service := range current.Services {
+	bound := r.bindings.ClientsOf(r.firstSpec.ID, st.KeepsClients, st.directSince)
+	for _, service := range sp.Services {
 		s.Exclusions = checks.ExcludeUnjudged(s.Exclusions, service.Name, s.Members, st.Judged)
 		s.Conns.Served += r.served(service.Name)
 		s.Conns.Redirected += r.redirected(service.Name)
@@ -73,9 +73,9 @@ func (r *Instance) briefStatus(st *loopState) status.Status {
 }
 
 // Status returns the full status.
-func (r *Instance) Status() status.Status {
+func (r *Router) Status() status.Status {
 	st := r.state.Load()
-	current := st.spec
+	sp := st.spec
 	s := r.briefStatus(st)
 	s.ResetsAtStop = !r.owner.IsStandalone() && !r.connectionsSurvive()
 	s.Lost = st.own.Missed()
@@ -87,21 +87,21 @@ func (r *Instance) Status() status.Status {
 	s.NoTakeover = st.noTakeover
 	s.PrivilegeWarning = st.privilegeLoss.Warning
 	s.LastBehind = r.lag.Last()
-	if !r.cfg.NoTakeover {
+	if !r.firstSpec.NoTakeover {
 		s.ProxyWarning = r.standby.WhyUnable(&st.own.Config)
 	}
-	s.SeparateFloating(r.cfg.Addr)
-	describeTargets(&s, current, r.owner.PeerNames)
+	s.SeparateFloating(r.firstSpec.Addr)
+	describeTargets(&s, sp, r.owner.PeerNames)
 	s.Started = time.Unix(0, int64(r.incarnation))
 	s.Ignored = r.table.IgnoredHosts(time.Now())
 	s.Settings = status.Settings{
-		Addr:           r.cfg.Addr,
-		ReportPort:     r.cfg.ReportPort,
-		TunnelPort:     r.cfg.TunnelPort,
-		ForwardingMode: r.cfg.ForwardingMode,
-		Gossip:         r.cfg.Transport != nil,
-		MovesAddrs:     r.cfg.MoveAddr != nil,
-		Common:         listCommon(current),
+		Addr:           r.firstSpec.Addr,
+		ReportPort:     r.firstSpec.ReportPort,
+		TunnelPort:     r.firstSpec.TunnelPort,
+		ForwardingMode: r.firstSpec.ForwardingMode,
+		Gossip:         r.firstSpec.Transport != nil,
+		MovesAddrs:     r.firstSpec.MoveAddr != nil,
+		Common:         listCommon(sp),
 	}
 	routes := st.applied.Routes
 	s.Paths = r.prober.Results().Describe(st.own, s.Members)
@@ -126,15 +126,15 @@ func (r *Instance) Status() status.Status {
 		s.MTU[id] = route.MTU
 		s.RouteMTU[id] = route.KernelMTU
 	}
-	for _, service := range current.Services {
+	for _, service := range sp.Services {
 		state := s.Services[service.Name]
 		state.Waits = r.notifier.Waits(service.Name, time.Minute)
 		state.DryRun = r.describeDryRun(&service, st)
 		s.Services[service.Name] = state
 	}
 	s.LROWarnings = r.parts.Network.LROWarnings()
-	s.UnlistedQUIC = current.ListUnlistedQUIC(r.parts.Network)
-	s.UnbalancedAddrs = current.ListUnbalancedAddrs(r.parts.Network)
+	s.UnlistedQUIC = sp.ListUnlistedQUIC(r.parts.Network)
+	s.UnbalancedAddrs = sp.ListUnbalancedAddrs(r.parts.Network)
 	s.OmittedInterfaces = r.parts.Network.OmittedInterfaces(st.own.Addrs())
 	s.NoStandby, s.Survivor = s.FindObstacle(r.standby.SharesLink)
 	return s
@@ -142,7 +142,7 @@ func (r *Instance) Status() status.Status {
 
 // describeDryRun returns what this host has measured of a service in a dry run, or nil if the service is not in a dry
 // run.
-func (r *Instance) describeDryRun(s *spec.Service, st *loopState) *status.DryRun {
+func (r *Router) describeDryRun(s *spec.Service, st *loopState) *status.DryRun {
 	if !choices.IsDryRun(s.Policy) {
 		return nil
 	}
@@ -166,14 +166,14 @@ func (r *Instance) describeDryRun(s *spec.Service, st *loopState) *status.DryRun
 
 // describeTargets sets s.Unheard to the listed peers from which no report has come, and s.Targets to the destinations
 // of reports. With a Config.Transport, s.Targets stays empty.
-func describeTargets(s *status.Status, c *spec.Spec, names *resolve.Cache) {
-	listed := c.ReportTargets(names)
+func describeTargets(s *status.Status, sp *spec.Spec, names *resolve.Cache) {
+	listed := sp.ReportTargets(names)
 	s.Unheard = listUnheard(listed, s.Members, nil)
 	haveAllJoined := len(s.Members) >= max(len(listed), 2)
 	if haveAllJoined && len(s.Unheard) == len(listed) {
 		s.Unheard = nil // the hosts are listed under other addresses, such as their public ones
 	}
-	if c.Transport != nil {
+	if sp.Transport != nil {
 		return
 	}
 	for _, to := range listed {
@@ -182,20 +182,20 @@ func describeTargets(s *status.Status, c *spec.Spec, names *resolve.Cache) {
 }
 
 // warnOfUnheardPeers logs the configured peers that have not reported yet.
-func warnOfUnheardPeers(c *spec.Spec, names *resolve.Cache, members []reports.Member) {
-	if c.Transport != nil {
+func warnOfUnheardPeers(sp *spec.Spec, names *resolve.Cache, members []reports.Member) {
+	if sp.Transport != nil {
 		return // A Transport warns about its seeds by itself.
 	}
-	if silent := listUnheard(c.ReportTargets(names), members, network.Prefixes()); len(silent) > 0 {
-		c.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
+	if silent := listUnheard(sp.ReportTargets(names), members, network.Prefixes()); len(silent) > 0 {
+		sp.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
 			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
-			"event", "peers-unheard", "peers", silent, "open", describePorts(c))
+			"event", "peers-unheard", "peers", silent, "open", describePorts(sp))
 	}
 }
 
 // describePorts names the ports that firewalls must admit.
-func describePorts(c *spec.Spec) string {
-	return fmt.Sprintf("UDP port %d, and UDP and TCP port %d", c.ReportPort, c.TunnelPort)
+func describePorts(sp *spec.Spec) string {
+	return fmt.Sprintf("UDP port %d, and UDP and TCP port %d", sp.ReportPort, sp.TunnelPort)
 }
 
 // listUnheard returns the targets that no report has come from, never this host itself. It includes a broadcast address
@@ -217,14 +217,14 @@ func listUnheard(targets []netip.AddrPort, members []reports.Member, networks []
 }
 
 // Connections lists the flows that this host serves or has redirected, without the loop. On a busy host it takes a tenth of a second.
-func (r *Instance) Connections() (iter.Seq[dpr.Flow], error) {
+func (r *Router) Connections() (iter.Seq[dpr.Flow], error) {
 	st := r.state.Load()
 	return r.flows.Connections(st.own, st.cluster.Peers)
 }
 
 // IsReady reports whether some service has an eligible peer. A router without services is ready once it has joined and
 // some peer is alive.
-func (r *Instance) IsReady() bool {
+func (r *Router) IsReady() bool {
 	st := r.state.Load()
 	if len(st.WithPeer) > 0 {
 		return true
@@ -235,13 +235,13 @@ func (r *Instance) IsReady() bool {
 }
 
 // ExplainUnready says why no peer is usable, and what to do.
-func (r *Instance) ExplainUnready() string {
+func (r *Router) ExplainUnready() string {
 	st := r.state.Load()
-	cfg := st.spec
+	sp := st.spec
 	const maxListed = 3
 	var excluded []string
 	for _, x := range st.Exclusions {
-		if x.Host != cfg.ID && len(excluded) < maxListed {
+		if x.Host != sp.ID && len(excluded) < maxListed {
 			excluded = append(excluded, fmt.Sprintf("host %q gets no connections of %q: %s", x.Host, x.Service, x.Why))
 		}
 	}
@@ -250,11 +250,11 @@ func (r *Instance) ExplainUnready() string {
 	case st.joining:
 		return "the router has only just started, and still listens for its peers"
 	case got.Conflicts > 0:
-		return fmt.Sprintf("two hosts have the same ID or address (this one is called %q): give each its own", cfg.ID)
+		return fmt.Sprintf("two hosts have the same ID or address (this one is called %q): give each its own", sp.ID)
 	case len(excluded) > 0:
 		return strings.Join(excluded, "; ")
 	case len(st.cluster.Unverified) > 0:
-		return "peers report, but do not respond: see that their peers include this host, and open " + describePorts(cfg)
+		return "peers report, but do not respond: see that their peers include this host, and open " + describePorts(sp)
 	case len(st.cluster.Peers) > 0:
 		return "the peers are down, or have none of this host's services: give a service the same name on all hosts"
 	case got.BadTag+got.UnknownKey > 0:
@@ -263,26 +263,26 @@ func (r *Instance) ExplainUnready() string {
 		return "reports arrive from another cluster: give all hosts the same cluster name"
 	case got.Foreign+got.BadVersion > 0:
 		return "reports arrive with another key, cluster name or version: give all hosts the same keys and cluster name"
-	case cfg.Transport != nil:
-		return fmt.Sprintf("no peer was heard: list a running host among the peers, give all hosts the same transport, and open UDP and TCP ports %d and %d", cfg.ReportPort, cfg.TunnelPort)
+	case sp.Transport != nil:
+		return fmt.Sprintf("no peer was heard: list a running host among the peers, give all hosts the same transport, and open UDP and TCP ports %d and %d", sp.ReportPort, sp.TunnelPort)
 	}
-	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + describePorts(cfg)
+	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + describePorts(sp)
 }
 
 // listCommon returns the settings that all hosts should have alike, for the doctor to compare. It leaves out Cluster and
 // Keys, since hosts that differ in these do not talk to each other.
-func listCommon(c *spec.Spec) []status.CommonSetting {
+func listCommon(sp *spec.Spec) []status.CommonSetting {
 	list := []status.CommonSetting{
-		{Key: "period", Value: c.Period.String(), Required: true},
-		{Key: "tunnel_port", Value: fmt.Sprint(c.TunnelPort), Required: true},
-		{Key: "report_port", Value: fmt.Sprint(c.ReportPort), Required: true},
-		{Key: "takeover", Value: yesOrNo[!c.NoTakeover], Required: true},
-		{Key: "move", Value: yesOrNo[c.MoveAddr != nil], Required: true},
-		{Key: "takeover_limit", Value: c.TakeoverLimit.String()},
-		{Key: "alias_prefixes", Value: formatSet(c.AliasPrefixes)},
+		{Key: "period", Value: sp.Period.String(), Required: true},
+		{Key: "tunnel_port", Value: fmt.Sprint(sp.TunnelPort), Required: true},
+		{Key: "report_port", Value: fmt.Sprint(sp.ReportPort), Required: true},
+		{Key: "takeover", Value: yesOrNo[!sp.NoTakeover], Required: true},
+		{Key: "move", Value: yesOrNo[sp.MoveAddr != nil], Required: true},
+		{Key: "takeover_limit", Value: sp.TakeoverLimit.String()},
+		{Key: "alias_prefixes", Value: formatSet(sp.AliasPrefixes)},
 	}
-	for i := range c.Services {
-		s := &c.Services[i]
+	for i := range sp.Services {
+		s := &sp.Services[i]
 		protocol := strings.ToLower(s.Proto.String())
 		if s.QUIC {
 			protocol = "quic"

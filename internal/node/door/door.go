@@ -36,9 +36,9 @@ func Draft(cfg node.Config) *spec.Spec { return inside.Draft(cfg) }
 // Check returns the error that node.Start would return with RequireRouter; native.Check has the details.
 func Check(cfg node.Config, replaced []netip.AddrPort) error {
 	cfg.RequireRouter = true
-	s, err := Source(cfg)(nil)
+	sp, err := Source(cfg)(nil)
 	if err != nil {
 		return err
 	}
-	return native.Check(s, replaced)
+	return native.Check(sp, replaced)
 }

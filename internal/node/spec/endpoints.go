@@ -13,10 +13,10 @@ import (
 
 // Endpoints returns the protocols, addresses and ports of this host's services. It includes those of the former services,
 // marked as Removed, as far as no current service has them.
-func (c *Spec) Endpoints(former []Service) []dpr.Service {
-	list := make([]dpr.Service, 0, len(c.Services)+len(former))
-	for i := range c.Services {
-		list = append(list, c.Services[i].Endpoints()...)
+func (sp *Spec) Endpoints(former []Service) []dpr.Service {
+	list := make([]dpr.Service, 0, len(sp.Services)+len(former))
+	for i := range sp.Services {
+		list = append(list, sp.Services[i].Endpoints()...)
 	}
 	for i := range former {
 		list = append(list, former[i].EndpointsNotIn(list)...)
@@ -98,28 +98,30 @@ func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 }
 
 // Addresses returns what the specification says about this host's addresses, with those of the former services.
-func (c *Spec) Addresses(former []Service) frontends.Config {
+func (sp *Spec) Addresses(former []Service) frontends.Config {
 	return frontends.Config{
-		ID:            c.ID,
-		Node:          netip.AddrPortFrom(c.Addr, c.TunnelPort),
-		Services:      c.Endpoints(former),
-		AliasPrefixes: c.AliasPrefixes,
+		ID:            sp.ID,
+		Node:          netip.AddrPortFrom(sp.Addr, sp.TunnelPort),
+		Services:      sp.Endpoints(former),
+		AliasPrefixes: sp.AliasPrefixes,
 	}
 }
 
 // FrontendAddrs returns the addresses of all services, former ones included, without duplicates.
-func (c *Spec) FrontendAddrs(former []Service) []netip.Addr { return new(c.Addresses(former)).Addrs() }
+func (sp *Spec) FrontendAddrs(former []Service) []netip.Addr {
+	return new(sp.Addresses(former)).Addrs()
+}
 
 // OwnReport returns the part of this host's report that comes from the configuration.
-func (c *Spec) OwnReport() reports.Self {
+func (sp *Spec) OwnReport() reports.Self {
 	self := reports.Self{
-		Cluster:   c.Cluster,
-		ID:        c.ID,
-		Node:      netip.AddrPortFrom(c.Addr, c.TunnelPort),
-		Frontends: c.FrontendAddrs(nil),
-		Weight:    new(c.Weight),
+		Cluster:   sp.Cluster,
+		ID:        sp.ID,
+		Node:      netip.AddrPortFrom(sp.Addr, sp.TunnelPort),
+		Frontends: sp.FrontendAddrs(nil),
+		Weight:    new(sp.Weight),
 	}
-	for _, service := range c.Services {
+	for _, service := range sp.Services {
 		self.Services = append(self.Services, reports.LocalService{
 			Name:      service.Name,
 			Weight:    new(service.Weight),
@@ -132,7 +134,7 @@ func (c *Spec) OwnReport() reports.Self {
 
 // HashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it
 // comes from the cluster's name: with a seed from the key, a key change would move the clients of consistent policies.
-func (c *Spec) HashSeed() [16]byte {
-	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + c.Cluster))
+func (sp *Spec) HashSeed() [16]byte {
+	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + sp.Cluster))
 	return [16]byte(sum[:16])
 }

@@ -73,21 +73,21 @@ func TestEndpointsOfFormerServices(t *testing.T) {
 	web := func(port, end uint16, addrs ...netip.Addr) Service {
 		return Service{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{port, end}}, Addrs: addrs}
 	}
-	s := &Spec{Services: []Service{web(85, 95, own)}}
+	sp := &Spec{Services: []Service{web(85, 95, own)}}
 	former := []Service{web(80, 90, own), web(88, 99, own)}
 	require.Equal(t, []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own}},
 		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own}, Removed: true},
 		{Name: "web", Proto: dpr.TCP, Port: 96, PortEnd: 99, Addrs: []netip.Addr{own}, Removed: true},
-	}, s.Endpoints(former))
-	require.NoError(t, dpr.Config{Services: s.Endpoints(former)}.Validate())
+	}, sp.Endpoints(former))
+	require.NoError(t, dpr.Config{Services: sp.Endpoints(former)}.Validate())
 }
 
 func TestServiceGrowsToItsSubnet(t *testing.T) {
-	s := new(Spec)
-	s.Services = []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::")}}}
+	sp := new(Spec)
+	sp.Services = []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::")}}}
 	former := []Service{{Name: "web", Proto: dpr.TCP, Ports: []PortRange{{80, 80}}, Addrs: []netip.Addr{netip.MustParseAddr("2001:db8::1")}}}
-	require.NoError(t, dpr.Config{Services: s.Endpoints(former)}.Validate())
+	require.NoError(t, dpr.Config{Services: sp.Endpoints(former)}.Validate())
 }
 
 func TestReportsAreForOthers(t *testing.T) {
@@ -100,10 +100,10 @@ func TestReportsAreForOthers(t *testing.T) {
 		"[10.0.0.1:6082]":                 {own},
 		"[10.0.0.255:6082 10.0.0.2:6082]": {netip.MustParseAddrPort("10.0.0.255:6082"), peer},
 	} {
-		c := Spec{Identity: Identity{Addr: own.Addr()}, Reporting: Reporting{ReportPort: own.Port()}}
+		sp := Spec{Identity: Identity{Addr: own.Addr()}, Reporting: Reporting{ReportPort: own.Port()}}
 		for _, to := range report {
-			c.Peers = append(c.Peers, to.String())
+			sp.Peers = append(sp.Peers, to.String())
 		}
-		require.Equal(t, want, fmt.Sprint(c.ReportTargets(new(resolve.Cache))))
+		require.Equal(t, want, fmt.Sprint(sp.ReportTargets(new(resolve.Cache))))
 	}
 }

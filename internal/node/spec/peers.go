@@ -13,9 +13,9 @@ const MaxPeers = 3072
 
 // PeerNames returns the DNS names in Peers. It returns nil if Transport is set, since a Transport looks them up by
 // itself.
-func (c *Spec) PeerNames() (names []string) {
-	for _, peer := range c.Peers {
-		if _, name, _ := resolve.ParsePeer(peer, c.ReportPort); name != "" && c.Transport == nil {
+func (sp *Spec) PeerNames() (names []string) {
+	for _, peer := range sp.Peers {
+		if _, name, _ := resolve.ParsePeer(peer, sp.ReportPort); name != "" && sp.Transport == nil {
 			names = append(names, name)
 		}
 	}
@@ -24,16 +24,16 @@ func (c *Spec) PeerNames() (names []string) {
 
 // ListedPeers returns the literal addresses in Peers, and the addresses to which its DNS names were last resolved. Of
 // the resolved addresses it keeps only unicast ones that are not loopback addresses.
-func (c *Spec) ListedPeers(names *resolve.Cache) (list []netip.AddrPort) {
-	for _, peer := range c.Peers {
-		addr, name, _ := resolve.ParsePeer(peer, c.ReportPort) // it was validated
+func (sp *Spec) ListedPeers(names *resolve.Cache) (list []netip.AddrPort) {
+	for _, peer := range sp.Peers {
+		addr, name, _ := resolve.ParsePeer(peer, sp.ReportPort) // it was validated
 		if name == "" {
 			list = append(list, addr)
 			continue
 		}
 		for _, a := range names.Addrs(name) {
 			canBePeer := frontends.IsUnicast(a) && !a.IsLoopback() // A host's own name often leads to a loopback address.
-			to := netip.AddrPortFrom(a, c.ReportPort)
+			to := netip.AddrPortFrom(a, sp.ReportPort)
 			if canBePeer && !slices.Contains(list, to) {
 				list = append(list, to)
 			}
@@ -43,6 +43,6 @@ func (c *Spec) ListedPeers(names *resolve.Cache) (list []netip.AddrPort) {
 }
 
 // ReportTargets returns the destinations of reports.
-func (c *Spec) ReportTargets(names *resolve.Cache) []netip.AddrPort {
-	return resolve.Targets(c.ListedPeers(names), netip.AddrPortFrom(c.Addr, c.ReportPort))
+func (sp *Spec) ReportTargets(names *resolve.Cache) []netip.AddrPort {
+	return resolve.Targets(sp.ListedPeers(names), netip.AddrPortFrom(sp.Addr, sp.ReportPort))
 }

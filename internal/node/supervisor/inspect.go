@@ -15,14 +15,14 @@ func (s *Supervisor) Inspector() *inspect.Inspector { return s.inspector }
 // findSource returns the router for the inspector, or why there is none.
 func (s *Supervisor) findSource() (inspect.Source, error) {
 	r, why := s.Router()
-	return inspectorSource{Instance: r, owner: s}, why
+	return inspectorSource{Router: r, owner: s}, why
 }
 
 // startInspector runs the inspector until the node is closed. The caller's thread decides the socket's network namespace.
 func (s *Supervisor) startInspector() {
 	ns := s.machine.CurrentNamespace()
 	inHost := ns.Do
-	if s.machine.IsSimulated() || s.cfg.Load().NoSocket {
+	if s.machine.IsSimulated() || s.spec.Load().NoSocket {
 		inHost = nil // The inspector then opens no socket.
 	}
 	s.goroutines.Go(s.stopped, func() {
@@ -33,7 +33,7 @@ func (s *Supervisor) startInspector() {
 
 // An inspectorSource is a router as the inspector sees it.
 type inspectorSource struct {
-	*controlplane.Instance
+	*controlplane.Router
 	owner *Supervisor
 }
 

@@ -26,7 +26,7 @@ const (
 // runRouters runs one router after the other, and lets the host serve alone between them, until the node is closed.
 // With Config.RequireRouter, the first failure of a router stops the node instead. r and err are the result of the
 // first attempt to open a router.
-func (s *Supervisor) runRouters(r *controlplane.Instance, err error) {
+func (s *Supervisor) runRouters(r *controlplane.Router, err error) {
 	defer s.finish()
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		if r != nil {
@@ -35,7 +35,7 @@ func (s *Supervisor) runRouters(r *controlplane.Instance, err error) {
 			if err == nil {
 				return
 			}
-			if s.cfg.Load().RequireRouter {
+			if s.spec.Load().RequireRouter {
 				s.failure = err
 				s.stop(err)
 				return
@@ -64,37 +64,37 @@ func (s *Supervisor) finish() {
 
 // closeTUN closes the program's TUN, unless the parts of a router have taken it.
 func (s *Supervisor) closeTUN() {
-	if tun := s.cfg.Load().TUN; tun != nil && !s.isTUNTaken {
+	if tun := s.spec.Load().TUN; tun != nil && !s.isTUNTaken {
 		tun.Close()
 	}
 }
 
 // openRouter opens a router and makes it the node's, but does not run it. If this host's address was not found before,
 // it first looks again, and keeps the result.
-func (s *Supervisor) openRouter() (*controlplane.Instance, error) {
+func (s *Supervisor) openRouter() (*controlplane.Router, error) {
 	s.changing.Lock()
 	defer s.changing.Unlock()
-	if old := s.cfg.Load(); old.AddrErr != nil {
+	if old := s.spec.Load(); old.AddrErr != nil {
 		next, err := s.source(old)
 		if err != nil {
 			return nil, err
 		}
-		s.cfg.Store(next)
+		s.spec.Store(next)
 	}
-	cfg := *s.cfg.Load()
-	if err := cfg.FindObstacle(); err != nil {
+	sp := *s.spec.Load()
+	if err := sp.FindObstacle(); err != nil {
 		return nil, err
 	}
 	if s.isTUNTaken {
-		cfg.TUN = nil // The machine then opens one of its own.
+		sp.TUN = nil // The machine then opens one of its own.
 	}
-	parts, err := s.machine.OpenParts(&cfg, &s.peerNames)
+	parts, err := s.machine.OpenParts(&sp, &s.peerNames)
 	if err != nil {
 		return nil, err
 	}
 	s.isTUNTaken = true
 	owner := controlplane.Owner{Inspector: s.inspector, ProgramCalls: &s.programCalls, Drains: &s.drains, PeerNames: &s.peerNames, IsStandalone: s.isStandalone.Load}
-	r, err := controlplane.New(&cfg, parts, owner)
+	r, err := controlplane.New(&sp, parts, owner)
 	if err == nil {
 		s.hadRouter.Store(true)
 		s.setRouter(r, nil)
@@ -124,12 +124,12 @@ func (s *Supervisor) willRetry() bool { return s.hadRouter.Load() || s.wasBlocke
 
 // reopenRouter waits until the reason why there is no router may be gone, and tries again. It returns errLeft
 // if the node is closed first.
-func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Instance, err error) {
+func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Router, err error) {
 	err = s.namespace.Do(func() (err error) {
 		switch {
 		case errors.Is(why, platform.ErrRouterRunning):
 			s.awaitOtherRouter()
-		case s.cfg.Load().AddrErr != nil:
+		case s.spec.Load().AddrErr != nil:
 			cadence.Sleep(s.stopped, addrInterval)
 		case s.hadRouter.Load():
 			cadence.Sleep(s.stopped, pause)
@@ -149,7 +149,7 @@ func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlpla
 		}
 		r, err = s.openRouter()
 		if err == nil {
-			s.cfg.Load().Logger.Info("this program has now started its router")
+			s.spec.Load().Logger.Info("this program has now started its router")
 		}
 		return err
 	})
@@ -170,7 +170,7 @@ func (s *Supervisor) awaitOtherRouter() {
 
 // run runs a router until the node is closed. It returns an error only if the router fails before that, or panics. An
 // error from an orderly close goes to s.closeErr instead.
-func (s *Supervisor) run(r *controlplane.Instance) error {
+func (s *Supervisor) run(r *controlplane.Router) error {
 	running, end := panics.WithCancel(context.Background())
 	var work panics.Group
 	var failure, closeErr error
@@ -222,11 +222,11 @@ func (s *Supervisor) serveAlone(why error) {
 	case s.hadRouter.Load():
 		text += ", until the router has started again"
 	}
-	s.cfg.Load().Logger.Log(context.Background(), level, text, "why", why)
+	s.spec.Load().Logger.Log(context.Background(), level, text, "why", why)
 }
 
 // setRouter makes r the node's router, or records why it has none.
-func (s *Supervisor) setRouter(r *controlplane.Instance, why error) {
+func (s *Supervisor) setRouter(r *controlplane.Router, why error) {
 	if r != nil {
 		s.table.Replace(r.Table())
 	}

@@ -25,11 +25,11 @@ func TestAReloadEndsThePauseOfANodeThatWasBlocked(t *testing.T) {
 // Gossip opens its port after the machine has opened the parts. If that port is busy, the router closes the parts.
 func TestARetryDoesNotUseAClosedTUN(t *testing.T) {
 	tun := new(fakeTUN)
-	cfg := newSpec()
-	cfg.TUN = tun
-	cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, syscall.EADDRINUSE }
+	sp := newSpec()
+	sp.TUN = tun
+	sp.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, syscall.EADDRINUSE }
 	m := new(fakeMachine)
-	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+	withNode(t, m, sp, func(t *testing.T, s *Supervisor) {
 		require.ErrorIs(t, whyAloneAfter(s, minPause), syscall.EADDRINUSE, "the second attempt gets as far as the first")
 		require.Len(t, m.pauses(), 1)
 		require.NoError(t, s.Close())

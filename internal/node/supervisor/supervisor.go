@@ -51,7 +51,7 @@ type Supervisor struct {
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
 	// change. Anybody may read the specification.
 	changing     sync.Mutex
-	cfg          atomic.Pointer[spec.Spec]
+	spec         atomic.Pointer[spec.Spec]
 	source       spec.Source   // has made the specification, and is asked again while that lacks an address
 	reconfigured chan struct{} // signalled after each change
 	hadRouter    atomic.Bool   // a router has been opened at least once
@@ -67,7 +67,7 @@ type Supervisor struct {
 
 // A nodeState has a node's router, or says why the host serves alone. It is immutable.
 type nodeState struct {
-	router *controlplane.Instance
+	router *controlplane.Router
 	alone  error
 }
 
@@ -83,8 +83,8 @@ type Options struct {
 // required router does not open. The node owns the specification's TUN from now on, even after an error. source
 // is what has made first.
 func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Options) (*Supervisor, error) {
-	cfg := new(*first)
-	cfg.PausesTakeovers = options.PausesTakeovers
+	sp := new(*first)
+	sp.PausesTakeovers = options.PausesTakeovers
 	s := &Supervisor{
 		machine:      m,
 		source:       source,
@@ -93,18 +93,18 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	}
 	s.state.Store(new(nodeState))
 	s.drains.Store(&options.Drains)
-	s.inspector = inspect.New(cfg.ID, s.programCalls.Logger(cfg.Logger), s.findSource)
-	cfg.Logger = s.inspector.Log
-	s.cfg.Store(cfg)
+	s.inspector = inspect.New(sp.ID, s.programCalls.Logger(sp.Logger), s.findSource)
+	sp.Logger = s.inspector.Log
+	s.spec.Store(sp)
 	r, err := s.openRouter() // on the caller's thread, which decides the network namespace
-	if cfg.RequireRouter && errors.Is(err, platform.ErrRouterRunning) && s.awaitDyingRouter() {
+	if sp.RequireRouter && errors.Is(err, platform.ErrRouterRunning) && s.awaitDyingRouter() {
 		r, err = s.openRouter()
 	}
 	if err != nil {
 		// The errors of FindObstacle, such as for a loopback address, also name a field. They are no mistakes, since
 		// the host can still serve alone.
-		isMisconfigured := isMistake(err) && cfg.FindObstacle() == nil
-		if cfg.RequireRouter || isMisconfigured {
+		isMisconfigured := isMistake(err) && sp.FindObstacle() == nil
+		if sp.RequireRouter || isMisconfigured {
 			s.closeTUN()
 			return nil, err
 		}
@@ -126,7 +126,7 @@ func isMistake(err error) bool {
 }
 
 // Router returns the present router, or why the host serves alone. It never waits. The router may end at any time.
-func (s *Supervisor) Router() (*controlplane.Instance, error) {
+func (s *Supervisor) Router() (*controlplane.Router, error) {
 	state := s.state.Load()
 	return state.router, state.alone
 }
@@ -135,7 +135,7 @@ func (s *Supervisor) Router() (*controlplane.Instance, error) {
 func (s *Supervisor) WaitReady(ctx context.Context) error {
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, controlplane.FirstReportTimeout+controlplane.JoinPeriods*s.cfg.Load().Period)
+		ctx, cancel = context.WithTimeout(ctx, controlplane.FirstReportTimeout+controlplane.JoinPeriods*s.spec.Load().Period)
 		defer cancel()
 	}
 	for {
@@ -164,16 +164,16 @@ func (s *Supervisor) Reconfigure(source spec.Source) error {
 		return errLeft
 	}
 	return s.namespace.Do(func() error {
-		cfg, err := source(s.cfg.Load())
+		sp, err := source(s.spec.Load())
 		if err != nil {
 			return err
 		}
 		if r, _ := s.Router(); r != nil {
-			if err := r.Reconfigure(cfg); err != nil && err != controlplane.ErrEnded {
+			if err := r.Reconfigure(sp); err != nil && err != controlplane.ErrEnded {
 				return err
 			}
 		}
-		s.cfg.Store(cfg)
+		s.spec.Store(sp)
 		s.source = source
 		cadence.Signal(s.reconfigured)
 		return nil
@@ -215,7 +215,7 @@ func (s *Supervisor) changeDrains(change func(*status.Drains)) {
 }
 
 // ID returns this host's ID, which never changes.
-func (s *Supervisor) ID() string { return s.cfg.Load().ID }
+func (s *Supervisor) ID() string { return s.spec.Load().ID }
 
 // Table returns a load table that follows the node from one router to the next.
 func (s *Supervisor) Table() loadinfo.Table { return &s.table }

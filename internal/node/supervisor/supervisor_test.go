@@ -52,7 +52,7 @@ func (m *fakeMachine) fail(failures ...error) *fakeMachine {
 }
 
 // OpenParts treats the program's TUN as native.Machine does: the parts own it, and a closed one is a mistake.
-func (m *fakeMachine) OpenParts(cfg *spec.Spec, _ *resolve.Cache) (platform.Parts, error) {
+func (m *fakeMachine) OpenParts(sp *spec.Spec, _ *resolve.Cache) (platform.Parts, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.attempts = append(m.attempts, time.Now())
@@ -61,13 +61,13 @@ func (m *fakeMachine) OpenParts(cfg *spec.Spec, _ *resolve.Cache) (platform.Part
 		m.failures = m.failures[1:]
 		return platform.Parts{}, err
 	}
-	if tun, isGiven := cfg.TUN.(*fakeTUN); isGiven && tun.closes.Load() > 0 {
+	if tun, isGiven := sp.TUN.(*fakeTUN); isGiven && tun.closes.Load() > 0 {
 		return platform.Parts{}, setting.Within("TUN", os.ErrClosed)
 	}
 	m.device = &idleDevice{closed: make(chan struct{})}
 	return platform.Parts{
 		Device: m.device, Replies: m.device, Tunnel: m.device, Reports: m.device,
-		Listener: dprtest.Listen(netip.AddrPort{}), Dial: dialNothing, Lock: cfg.TUN,
+		Listener: dprtest.Listen(netip.AddrPort{}), Dial: dialNothing, Lock: sp.TUN,
 	}, nil
 }
 
@@ -134,19 +134,19 @@ func (t *fakeTUN) Close() error {
 }
 
 func newSpec() *spec.Spec {
-	cfg := spectest.Complete(spectest.Host())
-	cfg.MaxFlows = 1024
-	cfg.Logger = slog.New(slog.DiscardHandler)
-	return cfg
+	sp := spectest.Complete(spectest.Host())
+	sp.MaxFlows = 1024
+	sp.Logger = slog.New(slog.DiscardHandler)
+	return sp
 }
 
 // unchanged is the source of a reload that changes nothing.
 func unchanged(old *spec.Spec) (*spec.Spec, error) { return new(*old), nil }
 
 // withNode runs a test on a fake clock, with a node that has made its first attempt at a router.
-func withNode(t *testing.T, m *fakeMachine, cfg *spec.Spec, test func(*testing.T, *Supervisor)) {
+func withNode(t *testing.T, m *fakeMachine, sp *spec.Spec, test func(*testing.T, *Supervisor)) {
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Start(m, cfg, unchanged, Options{})
+		s, err := Start(m, sp, unchanged, Options{})
 		require.NoError(t, err)
 		defer s.Close()
 		test(t, s)
@@ -190,8 +190,8 @@ func TestAFirstFailureWaitsForAReload(t *testing.T) {
 func TestAMissingAddressIsLookedForAgain(t *testing.T) {
 	errNoRoute := errors.New("there is no default route")
 	var hasAddr atomic.Bool
-	cfg := newSpec()
-	cfg.AddrErr = errNoRoute
+	sp := newSpec()
+	sp.AddrErr = errNoRoute
 	source := func(old *spec.Spec) (*spec.Spec, error) {
 		next := *old
 		if hasAddr.Load() {
@@ -200,7 +200,7 @@ func TestAMissingAddressIsLookedForAgain(t *testing.T) {
 		return &next, nil
 	}
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Start(new(fakeMachine), cfg, source, Options{})
+		s, err := Start(new(fakeMachine), sp, source, Options{})
 		require.NoError(t, err)
 		defer s.Close()
 		require.ErrorIs(t, whyAloneAfter(s, time.Minute), errNoRoute)
@@ -211,9 +211,9 @@ func TestAMissingAddressIsLookedForAgain(t *testing.T) {
 
 // The reload gives the address that the first configuration lacks, but only at the next look.
 func TestAMissingAddressIsLookedForInTheLatestConfiguration(t *testing.T) {
-	cfg := newSpec()
-	cfg.AddrErr = errors.New("there is no default route")
-	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+	sp := newSpec()
+	sp.AddrErr = errors.New("there is no default route")
+	withNode(t, new(fakeMachine), sp, func(t *testing.T, s *Supervisor) {
 		var hasAddr atomic.Bool
 		require.NoError(t, s.Reconfigure(func(old *spec.Spec) (*spec.Spec, error) {
 			next := *old
@@ -230,10 +230,10 @@ func TestAMissingAddressIsLookedForInTheLatestConfiguration(t *testing.T) {
 
 func TestPeersKeepTheirAddressesWithoutANameServer(t *testing.T) {
 	m := new(fakeMachine).fail(errBroken)
-	cfg := newSpec()
-	cfg.Peers = []string{"www.example.org"}
+	sp := newSpec()
+	sp.Peers = []string{"www.example.org"}
 	peer := []netip.Addr{netip.MustParseAddr("192.0.2.2")}
-	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+	withNode(t, m, sp, func(t *testing.T, s *Supervisor) {
 		var isDown atomic.Bool
 		s.peerNames.Lookup = func(context.Context, string, string) ([]netip.Addr, error) {
 			if isDown.Load() {
@@ -265,10 +265,10 @@ func TestWhenAStartFails(t *testing.T) {
 		"a required router":            {failure: errBroken, isRequired: true},
 	} {
 		tun := new(fakeTUN)
-		cfg := newSpec()
-		cfg.TUN = tun
-		cfg.RequireRouter = tt.isRequired
-		_, err := Start(new(fakeMachine).fail(tt.failure), cfg, unchanged, Options{})
+		sp := newSpec()
+		sp.TUN = tun
+		sp.RequireRouter = tt.isRequired
+		_, err := Start(new(fakeMachine).fail(tt.failure), sp, unchanged, Options{})
 		require.ErrorIs(t, err, tt.failure, name)
 		require.EqualValues(t, 1, tun.closes.Load(), name)
 	}
@@ -276,9 +276,9 @@ func TestWhenAStartFails(t *testing.T) {
 
 func TestARequiredRouterIsNotReplaced(t *testing.T) {
 	m := new(fakeMachine)
-	cfg := newSpec()
-	cfg.RequireRouter = true
-	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+	sp := newSpec()
+	sp.RequireRouter = true
+	withNode(t, m, sp, func(t *testing.T, s *Supervisor) {
 		m.breakRouter()
 		failure := s.Wait(t.Context())
 		require.Error(t, failure)
@@ -310,9 +310,9 @@ func TestRetriesGoOnAfterAnotherRouterHasEnded(t *testing.T) {
 
 func TestWaitReadyReturnsTheFailureOfARequiredRouter(t *testing.T) {
 	m := new(fakeMachine)
-	cfg := newSpec()
-	cfg.RequireRouter = true
-	withNode(t, m, cfg, func(t *testing.T, s *Supervisor) {
+	sp := newSpec()
+	sp.RequireRouter = true
+	withNode(t, m, sp, func(t *testing.T, s *Supervisor) {
 		m.breakRouter()
 		unready := s.WaitReady(t.Context())
 		require.ErrorIs(t, unready, s.Wait(t.Context()))
@@ -328,9 +328,9 @@ func (*slowTUN) Close() error {
 }
 
 func TestWaitKeepsItsDeadlineDuringAClose(t *testing.T) {
-	cfg := newSpec()
-	cfg.TUN = new(slowTUN)
-	withNode(t, new(fakeMachine), cfg, func(t *testing.T, s *Supervisor) {
+	sp := newSpec()
+	sp.TUN = new(slowTUN)
+	withNode(t, new(fakeMachine), sp, func(t *testing.T, s *Supervisor) {
 		go s.Close()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

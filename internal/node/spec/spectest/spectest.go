@@ -33,22 +33,22 @@ func Ports(first, last uint16) []spec.PortRange { return []spec.PortRange{{First
 
 // Complete returns a copy with a Keyring. It also fills in what the services leave out, so that a test
 // needs to give only their names and ports. It validates nothing but the keys, and panics if these are invalid.
-func Complete(s spec.Spec) *spec.Spec {
+func Complete(sp spec.Spec) *spec.Spec {
 	var err error
-	if s.Keyring, err = reports.NewKeyring(s.Keys...); err != nil {
+	if sp.Keyring, err = reports.NewKeyring(sp.Keys...); err != nil {
 		panic(err)
 	}
-	s.Services = slices.Clone(s.Services)
-	for i := range s.Services {
-		service := &s.Services[i]
+	sp.Services = slices.Clone(sp.Services)
+	for i := range sp.Services {
+		service := &sp.Services[i]
 		service.Proto = cmp.Or(service.Proto, dpr.TCP)
-		service.Weight = cmp.Or(service.Weight, s.Weight)
+		service.Weight = cmp.Or(service.Weight, sp.Weight)
 		if len(service.Addrs) == 0 {
-			service.Addrs = []netip.Addr{s.Addr}
+			service.Addrs = []netip.Addr{sp.Addr}
 		}
 		if service.Policy == nil {
 			service.Policy = policies.LeastConnections{}
 		}
 	}
-	return &s
+	return &sp
 }

@@ -22,26 +22,26 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// An Instance is one run of a host's router. It starts and stops the goroutines, and passes the calls of the node on to the
+// A Router is one run of a host's router. It starts and stops the goroutines, and passes the calls of the node on to the
 // loop. Its methods may be called from several goroutines.
-type Instance struct {
+type Router struct {
 	*components
 	commander
 	responder *responder
-	// An Instance has no pointer to the loop. Only a command gets one, on the loop's goroutine.
+	// A Router has no pointer to the loop. Only a command gets one, on the loop's goroutine.
 	followDrains func()                                                        // the loop's, for the time before it runs
 	runLoop      func(ctx context.Context, workersEnded <-chan struct{}) error // loop.runAndLeave
 	closeParts   func() error
 }
 
 // CloseParts closes the parts once, apart from the dialer. Run does that itself, unless a panic has left it stuck.
-func (r *Instance) CloseParts() error { return r.closeParts() }
+func (r *Router) CloseParts() error { return r.closeParts() }
 
 // Run runs the router until closed is closed, a part fails or ctx is done; only the failure is an error. It returns when all
 // goroutines have ended and all changes to the host are undone, except as Config.Pin says. Call it once.
 //
 // closed stands for Node.Close.
-func (r *Instance) Run(ctx context.Context, closed <-chan struct{}) error {
+func (r *Router) Run(ctx context.Context, closed <-chan struct{}) error {
 	// The last step of stop still calls the peers, so these two outlast it.
 	defer r.parts.CloseDialer()
 	defer r.channel.Close()
@@ -74,7 +74,7 @@ type goroutines struct {
 }
 
 // start starts all goroutines.
-func (r *Instance) start(ctx context.Context) *goroutines {
+func (r *Router) start(ctx context.Context) *goroutines {
 	wanted, end := context.WithCancel(ctx)
 	working, cancel := context.WithCancelCause(wanted)
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
@@ -121,7 +121,7 @@ func (r *Instance) start(ctx context.Context) *goroutines {
 
 // stop ends a router. isClosed is false if a part has failed, or the context of Run is done. carom takes no part in a server's
 // stop, so no step waits for a connection to end. TestOrderOfAStop pins the order of the steps.
-func (r *Instance) stop(g *goroutines, isClosed bool) error {
+func (r *Router) stop(g *goroutines, isClosed bool) error {
 	// 1. Tell the peers which servers end with this program, since the health checks would be too late. This needs the loop
 	// and the transport. The mark comes before the command, since the loop may be waiting for the stuck functions of all
 	// services in turn.
@@ -212,23 +212,23 @@ func (c commander) tell(command func(*loop)) {
 
 // Reconfigure replaces the specification, or leaves the old one in effect. It does the slow work on the caller's goroutine:
 // it looks up the peers' names, and reads the flows. Only then does it stop the loop.
-func (r *Instance) Reconfigure(cfg *spec.Spec) error {
-	if err := cfg.FindObstacle(); err != nil {
+func (r *Router) Reconfigure(sp *spec.Spec) error {
+	if err := sp.FindObstacle(); err != nil {
 		return err
 	}
-	platform.ResolvePeerNames(context.Background(), cfg, r.owner.PeerNames, platform.ResolveTimeout)
-	if err := r.validateReplacements(r.state.Load(), cfg); err != nil {
+	platform.ResolvePeerNames(context.Background(), sp, r.owner.PeerNames, platform.ResolveTimeout)
+	if err := r.validateReplacements(r.state.Load(), sp); err != nil {
 		return err
 	}
-	return r.do(context.Background(), func(l *loop) error { return l.reconfigure(cfg) })
+	return r.do(context.Background(), func(l *loop) error { return l.reconfigure(sp) })
 }
 
 // FollowDrains returns when the latest of Owner.Drains hold, or the router has begun to end.
-func (r *Instance) FollowDrains() { r.tell((*loop).followDrains) }
+func (r *Router) FollowDrains() { r.tell((*loop).followDrains) }
 
 // Forget has the loop retire a peer that no longer reports. It waits for a busy loop for at most cluster.SyncPatience.
-func (r *Instance) Forget(host string) error {
-	if host == r.cfg.ID {
+func (r *Router) Forget(host string) error {
+	if host == r.firstSpec.ID {
 		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), cluster.SyncPatience)
@@ -244,16 +244,16 @@ func (r *Instance) Forget(host string) error {
 }
 
 // Table returns the load table.
-func (r *Instance) Table() *reports.Table { return r.table }
+func (r *Router) Table() *reports.Table { return r.table }
 
 // CallHandler calls the Config.Handler of the host with an ID.
-func (r *Instance) CallHandler(ctx context.Context, host, path string, request, response any) error {
+func (r *Router) CallHandler(ctx context.Context, host, path string, request, response any) error {
 	return r.callProgram(ctx, host, pathHandler+path, request, response)
 }
 
 // callProgram makes an RPC to the host with an ID, in rpc.ProgramLane, so that it never delays the router's own calls.
 // It fails if that host is unknown or sends no reports.
-func (r *Instance) callProgram(ctx context.Context, host, path string, request, response any) error {
+func (r *Router) callProgram(ctx context.Context, host, path string, request, response any) error {
 	addr := r.table.NodeAddr(host)
 	if !addr.IsValid() && r.state.Load().cluster.Peer(host) != nil {
 		return fmt.Errorf("node: host %q sends no reports: start its router", host)
@@ -266,7 +266,7 @@ func (r *Instance) callProgram(ctx context.Context, host, path string, request, 
 
 // followHealth tells the peers of each change in the results of the health checks, until ctx is done. It sends a command,
 // since a result must not wait for the loop's next round.
-func (r *Instance) followHealth(ctx context.Context) error {
+func (r *Router) followHealth(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -278,13 +278,13 @@ func (r *Instance) followHealth(ctx context.Context) error {
 }
 
 // followPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
-func (r *Instance) followPeerNames(ctx context.Context) error {
+func (r *Router) followPeerNames(ctx context.Context) error {
 	for {
 		platform.ResolvePeerNames(ctx, r.state.Load().spec, r.owner.PeerNames, resolve.Interval)
 		err := r.do(ctx, func(l *loop) error {
-			s := l.state.Load().spec
-			r.owner.PeerNames.Retain(s.PeerNames())
-			return l.setTargets(s)
+			sp := l.state.Load().spec
+			r.owner.PeerNames.Retain(sp.PeerNames())
+			return l.setTargets(sp)
 		})
 		if err != nil || !cadence.Sleep(ctx, resolve.Interval) {
 			return err
@@ -293,26 +293,26 @@ func (r *Instance) followPeerNames(ctx context.Context) error {
 }
 
 // watchPicks logs a policy's Pick that is stuck, until ctx is done.
-func (r *Instance) watchPicks(ctx context.Context) error {
+func (r *Router) watchPicks(ctx context.Context) error {
 	return r.guards.WatchPicks(ctx, func() *spec.Spec { return r.state.Load().spec })
 }
 
 // sampleResources measures the host's resources until ctx is done.
-func (r *Instance) sampleResources(ctx context.Context) error {
-	if r.cfg.Resources == nil {
+func (r *Router) sampleResources(ctx context.Context) error {
+	if r.firstSpec.Resources == nil {
 		return nil
 	}
 	table := reports.NewHolder(r.table)
 	// Sampling costs more than everything else that an idle node does, and usage over shorter intervals says little.
-	interval := max(r.cfg.Period, 2*time.Second)
+	interval := max(r.firstSpec.Period, 2*time.Second)
 	// If the Meter is stuck when ctx is done, Call gives up waiting for it, so that the router can end.
-	err, _ := callback.Call(ctx, new(callback.Guard), userfunc.Limit, func() error { return r.cfg.Resources.Run(ctx, table, interval) })
+	err, _ := callback.Call(ctx, new(callback.Guard), userfunc.Limit, func() error { return r.firstSpec.Resources.Run(ctx, table, interval) })
 	return err
 }
 
 // runPacketLoop is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
 // if it has closed the device itself.
-func (r *Instance) runPacketLoop(ctx context.Context) error {
+func (r *Router) runPacketLoop(ctx context.Context) error {
 	packets := &dpr.Router{
 		Engine:    r.engine,
 		Stack:     stack{Device: r.prober.Filter(r.parts.Device), lag: r.lag, datapath: r.parts.Datapath},
@@ -321,8 +321,8 @@ func (r *Instance) runPacketLoop(ctx context.Context) error {
 		Heartbeat: r.sendHeartbeat,
 	}
 	closed := "a device"
-	if r.cfg.TUN != nil {
-		closed = "the TUN " + r.cfg.TUN.Name()
+	if r.firstSpec.TUN != nil {
+		closed = "the TUN " + r.firstSpec.TUN.Name()
 	}
 	if err := packets.Run(ctx); err != nil {
 		return err
@@ -334,11 +334,11 @@ func (r *Instance) runPacketLoop(ctx context.Context) error {
 // rebuilt the pickers for too long, it first replaces them with policies.Stay, since they would go on choosing peers
 // that have failed meanwhile. It must not stop the heartbeat instead: in user space, existing flows need the engine,
 // too.
-func (r *Instance) sendHeartbeat(now time.Time) {
+func (r *Router) sendHeartbeat(now time.Time) {
 	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
 	const slack = time.Second
 	st := r.state.Load()
-	isLoopStuck := !st.refreshed.IsZero() && now.Sub(st.refreshed) >= 2*r.cfg.Period+slack
+	isLoopStuck := !st.refreshed.IsZero() && now.Sub(st.refreshed) >= 2*r.firstSpec.Period+slack
 	if isLoopStuck {
 		for _, s := range st.spec.Services {
 			// This fails for a service that is just being added or removed, which does no harm.

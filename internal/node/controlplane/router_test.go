@@ -72,11 +72,11 @@ func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "at once"} {
-		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.parts, false
 			n.useSystem(k)
 			h.Device, h.Tunnel, h.Reports, h.Listener = q, q, nil, dprtest.Listen(netip.AddrPort{})
-			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.cfg.Keyring, Listener: h.Listener, Dial: h.Dial, Known: func(netip.Addr) bool { return true }, Handler: http.NewServeMux()})
+			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.firstSpec.Keyring, Listener: h.Listener, Dial: h.Dial, Known: func(netip.Addr) bool { return true }, Handler: http.NewServeMux()})
 			n.transport, h.Listener = new(noReports), nil
 			h.Workers = append(h.Workers, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
@@ -101,9 +101,9 @@ type spyPolicy struct{ last *lb.Snapshot }
 func (s *spyPolicy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
 
 func TestWhatPoliciesSee(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
-		policy, cfg := new(spyPolicy), n.state.Load().spec
-		cfg.Services[0].Policy = policy
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+		policy, sp := new(spyPolicy), n.state.Load().spec
+		sp.Services[0].Policy = policy
 		n.loop.updatePickers()
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
 		join(n)
@@ -113,41 +113,41 @@ func TestWhatPoliciesSee(t *testing.T) {
 			require.Equal(t, drain.NoRedirects, policy.last == nil)
 		}
 		usable := func() bool {
-			require.NoError(t, n.loop.replaceSpec(revision{spec: cfg}, revision{spec: cfg}))
+			require.NoError(t, n.loop.replaceSpec(revision{spec: sp}, revision{spec: sp}))
 			return policy.last.Hosts[1].Flags&lb.Unhealthy == 0
 		}
 		for seq := range uint64(10) { // until the peer has joined
-			now := <-time.After(n.cfg.Period)
+			now := <-time.After(n.firstSpec.Period)
 			b := n.state.Load().applied.Peers["b"]
 			require.NoError(t, n.table.Receive(reports.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 2)
-		require.Equal(t, 10*n.cfg.Period, policy.last.Taken.Truncate(n.cfg.Period))
+		require.Equal(t, 10*n.firstSpec.Period, policy.last.Taken.Truncate(n.firstSpec.Period))
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})
 }
 
 func TestPoliciesGetNoPeerWhosePathIsUnprobed(t *testing.T) {
-	cfg := spectest.Host()
+	sp := spectest.Host()
 	policy := new(spyPolicy)
-	cfg.Services[0].Policy = policy
-	(&stub{kind: spec.BPF}).withPeer(t, cfg, func(t *testing.T, n *Router, _ *stub) {
+	sp.Services[0].Policy = policy
+	(&stub{kind: spec.BPF}).withPeer(t, sp, func(t *testing.T, n *ManualRouter, _ *stub) {
 		awaitPeer(t, n, "web")
 		require.NotZero(t, policy.last.Hosts[1].Flags&lb.Unhealthy)
 	})
 }
 
 func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
-		cfg, reports := spectest.Host(), new(noReports)
-		cfg.MaxFlows, cfg.Services[0].Addrs, n.transport = n.cfg.MaxFlows, ips("2001:db8::1"), reports
-		require.NoError(t, n.Reload(cfg), "the sources for NAT stay")
-		require.Same(t, n.cfg.Logger, n.state.Load().spec.Logger)
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		sp, reports := spectest.Host(), new(noReports)
+		sp.MaxFlows, sp.Services[0].Addrs, n.transport = n.firstSpec.MaxFlows, ips("2001:db8::1"), reports
+		require.NoError(t, n.Reload(sp), "the sources for NAT stay")
+		require.Same(t, n.firstSpec.Logger, n.state.Load().spec.Logger)
 		require.Empty(t, n.state.Load().formerServices, "the old address had no connections")
 		require.NotNil(t, reports.keys)
-		cfg.Services[0].Proto = dpr.UDP
-		require.ErrorContains(t, n.Reload(cfg), "give it another name")
+		sp.Services[0].Proto = dpr.UDP
+		require.ErrorContains(t, n.Reload(sp), "give it another name")
 	})
 }
 
@@ -164,7 +164,7 @@ func (hook hookPolicy) Build(snap *lb.Snapshot) lb.Picker {
 // Final, which must bring in the backup.
 func TestLastReportDuringARoundBringsInNoBackup(t *testing.T) {
 	for _, final := range []bool{false, true} {
-		withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 			b := n.state.Load().applied.Peers["b"]
 			report := reports.Report{ID: "b", Incarnation: 1, Seq: 1, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}
 			receive := func() {
@@ -172,20 +172,20 @@ func TestLastReportDuringARoundBringsInNoBackup(t *testing.T) {
 				require.NoError(t, n.table.Receive(report, time.Now()))
 			}
 			for range 10 { // until the peer has joined
-				<-time.After(n.cfg.Period)
+				<-time.After(n.firstSpec.Period)
 				receive()
 			}
-			cfg, web := spectest.Host(), new(spyPolicy)
-			cfg.MaxFlows = n.cfg.MaxFlows
-			cfg.Services = []spec.Service{
+			sp, web := spectest.Host(), new(spyPolicy)
+			sp.MaxFlows = n.firstSpec.MaxFlows
+			sp.Services = []spec.Service{
 				{Name: "mail", Ports: spectest.Ports(25, 25), Policy: hookPolicy(receive)},
-				{Name: "web", Ports: spectest.Ports(80, 80), Policy: web, Backup: []string{n.cfg.ID}},
+				{Name: "web", Ports: spectest.Ports(80, 80), Policy: web, Backup: []string{n.firstSpec.ID}},
 			}
-			require.NoError(t, n.Reload(cfg))
+			require.NoError(t, n.Reload(sp))
 			join(n)
 			backupServes := func() bool {
 				n.Refresh()
-				return web.last.Excluded[n.cfg.ID] == ""
+				return web.last.Excluded[n.firstSpec.ID] == ""
 			}
 			require.False(t, backupServes())
 			report.State, report.Final = reports.Draining, final
@@ -228,20 +228,20 @@ func (f *failingSystem) Apply(s datapath.State) error {
 }
 
 func TestKernelErrorsAreReported(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
-		k, cfg, old := new(failingSystem), *n.cfg, n.state.Load().spec
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+		k, sp, old := new(failingSystem), *n.firstSpec, n.state.Load().spec
 		n.useSystem(k)
-		cfg.Services = []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
+		sp.Services = []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
 		for _, step := range []string{"check", "foreign", "apply"} {
 			*k = failingSystem{failing: step}
-			require.ErrorContains(t, n.Reload(cfg), step+" failed")
+			require.ErrorContains(t, n.Reload(sp), step+" failed")
 			require.Same(t, old, n.state.Load().spec)
 			require.Equal(t, step != "check", k.accepted != nil && k.accepted[0].Name == "web", "all is set back")
 			require.Equal(t, "web", n.state.Load().applied.Services[0].Name)
 		}
 		k.failing = "check"
-		require.NoError(t, n.Reload(*n.cfg), "services that stay are not checked again")
-		k.failing, n.standby = "foreign", takeover.New(k, nil, n.cfg.Logger)
+		require.NoError(t, n.Reload(*n.firstSpec), "services that stay are not checked again")
+		k.failing, n.standby = "foreign", takeover.New(k, nil, n.firstSpec.Logger)
 		free, _ := n.standby.ProbeAddrs(t.Context(), n.state.Load().own, n.state.Load().applied.Peers["b"])
 		require.Empty(t, free)
 		require.Contains(t, s.logged(), "foreign failed")
@@ -256,43 +256,43 @@ func TestKernelErrorsAreReported(t *testing.T) {
 }
 
 func TestACustomTransport(t *testing.T) {
-	cfg := spectest.Host()
-	cfg.Transport = loadinfo.Transport(func(reports.TransportConfig) (reports.Transport, error) {
+	sp := spectest.Host()
+	sp.Transport = loadinfo.Transport(func(reports.TransportConfig) (reports.Transport, error) {
 		return &noReports{Broadcaster: new(reports.Broadcaster)}, nil
 	})
-	cfg.Peers = nil
-	n := new(stub).nodeWith(t, cfg)
-	require.Equal(t, 10*time.Second, gracePeriod(n.cfg))
-	require.NoError(t, n.Reload(*n.cfg), "a transport has its own targets")
-	n.cfg.Transport = loadinfo.Transport(func(reports.TransportConfig) (reports.Transport, error) { return nil, io.EOF })
+	sp.Peers = nil
+	n := new(stub).nodeWith(t, sp)
+	require.Equal(t, 10*time.Second, gracePeriod(n.firstSpec))
+	require.NoError(t, n.Reload(*n.firstSpec), "a transport has its own targets")
+	n.firstSpec.Transport = loadinfo.Transport(func(reports.TransportConfig) (reports.Transport, error) { return nil, io.EOF })
 	parts := new(stub).parts()
 	idle := &slowDevice{closed: make(chan struct{})}
 	parts.Device, parts.Tunnel, parts.Reports, parts.Listener = idle, idle, nil, dprtest.Listen(netip.AddrPort{})
-	_, err := NewRouter(*n.cfg, parts)
+	_, err := NewRouter(*n.firstSpec, parts)
 	require.ErrorIs(t, err, io.EOF)
 }
 
 func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		healthy := func() bool { synctest.Wait(); return n.Status().Services["web"].Healthy }
 		require.True(t, healthy(), "until it is checked")
 		runUntilEnd(t, n.monitor.Run)
 		require.False(t, healthy())
-		cfg := *n.cfg
+		sp := *n.firstSpec
 		var checked netip.AddrPort
 		passes := func(at netip.AddrPort) health.Check {
 			checked = at
 			return func(context.Context) error { return nil }
 		}
-		cfg.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Check: passes}}
-		require.NoError(t, n.Reload(cfg))
+		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Check: passes}}
+		require.NoError(t, n.Reload(sp))
 		require.True(t, healthy())
-		require.Equal(t, netip.AddrPortFrom(cfg.Addr, 80), checked)
+		require.Equal(t, netip.AddrPortFrom(sp.Addr, 80), checked)
 	})
 }
 
 func TestWhatMayReplaceABusyService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		old, own := n.state.Load().spec, ips("192.0.2.1")
 		st := n.state.Load()
 		renamed := spec.Service{Name: "www", Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: own}
@@ -335,19 +335,19 @@ func TestALongerPersistenceMustBeLearntAgain(t *testing.T) {
 }
 
 func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
 		now := time.Now()
 		n.sendHeartbeat(now)
 		require.Zero(t, s.failOpens)
-		require.False(t, n.lag.Check(now, n.cfg.Logger))
+		require.False(t, n.lag.Check(now, n.firstSpec.Logger))
 
 		var relief dpr.FailOpener = stack{lag: n.lag, datapath: s}
 		relief.FailOpen(nil)
 		require.Equal(t, 1, s.failOpens)
 		require.NotZero(t, n.Status().LastBehind)
-		require.True(t, n.lag.Check(now.Add(time.Second), n.cfg.Logger), "the retransmissions of the last SYNs stay, too")
+		require.True(t, n.lag.Check(now.Add(time.Second), n.firstSpec.Logger), "the retransmissions of the last SYNs stay, too")
 		require.Contains(t, s.logged(), "router-behind")
-		require.False(t, n.lag.Check(time.Now().Add(datapath.LagMemory), n.cfg.Logger))
+		require.False(t, n.lag.Check(time.Now().Add(datapath.LagMemory), n.firstSpec.Logger))
 		require.Contains(t, s.logged(), "router-keeps-up")
 	})
 }
@@ -363,9 +363,9 @@ func TestPeerNames(t *testing.T) {
 			}
 			return nil, errors.New("no such host")
 		}
-		cfg := *n.cfg
-		cfg.Peers = []string{"www.example.org"}
-		require.NoError(t, n.Reload(cfg), "a name need not resolve yet")
+		sp := *n.firstSpec
+		sp.Peers = []string{"www.example.org"}
+		require.NoError(t, n.Reload(sp), "a name need not resolve yet")
 		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
 		serveCommands(t, n)
 		runUntilEnd(t, n.followPeerNames)
@@ -407,7 +407,7 @@ type pickyTransport struct{ noReports }
 func (*pickyTransport) SetSeeds([]string) error { return errors.ErrUnsupported }
 
 func TestRefusedPeersEndTheRouterAtOnce(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		n.transport = new(pickyTransport)
 		serveCommands(t, n)
 		began := time.Now()
@@ -417,7 +417,7 @@ func TestRefusedPeersEndTheRouterAtOnce(t *testing.T) {
 }
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		join(n)
 		n.Refresh()
 		require.False(t, n.state.Load().Treatments["web"].NeedsRouter)
