@@ -137,7 +137,7 @@ func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Router, _ *l
 		commander:    commander{commands: l.commands, ending: l.ending},
 		followDrains: l.followDrains,
 		runLoop:      l.runAndLeave,
-		closeParts:   sync.OnceValue(shared.parts.CloseAllButDialer),
+		CloseParts:   sync.OnceValue(shared.parts.CloseAllButDialer),
 	}
 	c.responder = newResponder(shared, c.commander)
 	c.responder.handleCalls(mux, owner.Inspector, sp.Handler)

@@ -31,11 +31,9 @@ type Router struct {
 	// A Router has no pointer to the loop. Only a command gets one, on the loop's goroutine.
 	followDrains func()                                                        // the loop's, for the time before it runs
 	runLoop      func(ctx context.Context, workersEnded <-chan struct{}) error // loop.runAndLeave
-	closeParts   func() error
+	// CloseParts closes the parts once, apart from the dialer. Run does that itself, unless a panic has left it stuck.
+	CloseParts func() error
 }
-
-// CloseParts closes the parts once, apart from the dialer. Run does that itself, unless a panic has left it stuck.
-func (r *Router) CloseParts() error { return r.closeParts() }
 
 // Run runs the router until closed is closed, a part fails or ctx is done; only the failure is an error. It returns when all
 // goroutines have ended and all changes to the host are undone, except as Config.Pin says. Call it once.
@@ -149,7 +147,7 @@ func (r *Router) stop(g *goroutines, isClosed bool) error {
 
 	// 6. Close the datapath and the devices, which ends the packet loop. The datapath stays in the kernel if something still
 	// needs it. The next router may start from here on.
-	err := errors.Join(g.loopErr, r.closeParts())
+	err := errors.Join(g.loopErr, r.CloseParts())
 	g.packetLoop.Wait()
 
 	// 7. Send and save the bindings, since the last packets may have moved clients. Then close the engine. Neither is

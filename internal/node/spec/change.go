@@ -55,7 +55,12 @@ func (sp *Spec) ValidateChange(old *Spec) error {
 			return setting.Errorf(was.field, "cannot change from %v to %v while the node runs: restart it", was.value, now[i].value)
 		}
 	}
-	return sp.validateKeyChange(old)
+	// A cluster changes its keys one host at a time. So this host and those with the old keys must accept each other's messages.
+	if !old.Keyring.Accepts(sp.Keyring) || !sp.Keyring.Accepts(old.Keyring) {
+		return setting.Errorf("Keys", "cannot switch to another first key in one step, which would cut off the hosts that have not switched yet: "+
+			"add the new key after the old one on all hosts, then put it first on all, then remove the old one")
+	}
+	return nil
 }
 
 // DescribeFixed returns the settings that only a restart can change, as a text. If the texts of two configurations differ,
@@ -100,14 +105,4 @@ func (sp *Spec) listFixed() []fixedSetting {
 		{"NoTakeover", sp.NoTakeover},
 		{"TakeoverLimit", sp.TakeoverLimit},
 	}
-}
-
-// validateKeyChange returns an error unless a running cluster can switch from the old keys to these one host at
-// a time. For that, this host and those that still have the old keys must accept each other's messages.
-func (sp *Spec) validateKeyChange(old *Spec) error {
-	if !old.Keyring.Accepts(sp.Keyring) || !sp.Keyring.Accepts(old.Keyring) {
-		return setting.Errorf("Keys", "cannot switch to another first key in one step, which would cut off the hosts that have not switched yet: "+
-			"add the new key after the old one on all hosts, then put it first on all, then remove the old one")
-	}
-	return nil
 }

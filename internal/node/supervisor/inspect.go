@@ -18,17 +18,13 @@ func (s *Supervisor) findSource() (inspect.Source, error) {
 	return inspectorSource{Router: r, owner: s}, why
 }
 
-// startInspector runs the inspector until the node is closed. The caller's thread decides the socket's network namespace.
+// startInspector runs the inspector until the node is closed.
 func (s *Supervisor) startInspector() {
-	ns := s.machine.CurrentNamespace()
-	inHost := ns.Do
+	inHost := s.namespace.Do
 	if s.machine.IsSimulated() || s.spec.Load().NoSocket {
 		inHost = nil // The inspector then opens no socket.
 	}
-	s.goroutines.Go(s.stopped, func() {
-		defer ns.Close()
-		s.inspector.Run(s.stopped, inHost)
-	})
+	s.goroutines.Go(s.stopped, func() { s.inspector.Run(s.stopped, inHost) })
 }
 
 // An inspectorSource is a router as the inspector sees it.

@@ -59,7 +59,6 @@ func (s *Supervisor) finish() {
 	defer s.changing.Unlock()
 	s.setRouter(nil, errLeft)
 	s.closeTUN()
-	s.namespace.Close()
 }
 
 // closeTUN closes the program's TUN, unless the parts of a router have taken it.

@@ -101,9 +101,10 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 		r, err = s.openRouter()
 	}
 	if err != nil {
-		// The errors of FindObstacle, such as for a loopback address, also name a field. They are no mistakes, since
-		// the host can still serve alone.
-		isMisconfigured := isMistake(err) && sp.FindObstacle() == nil
+		// An error that names a field of the Config is a mistake, with two exceptions. A port that is in use may become
+		// free. And with an error of FindObstacle, such as for a loopback address, the host can still serve alone.
+		_, namesField := errors.AsType[*setting.Error](err)
+		isMisconfigured := namesField && !platform.IsPortInUse(err) && sp.FindObstacle() == nil
 		if sp.RequireRouter || isMisconfigured {
 			s.closeTUN()
 			return nil, err
@@ -116,13 +117,6 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	s.goroutines.Go(s.stopped, func() { s.runRouters(r, err) })
 	context.AfterFunc(s.stopped, s.awaitGoroutines)
 	return s, nil
-}
-
-// isMistake reports whether an error from opening a router blames a field of the Config. A port that is in use does not
-// count, since it may become free.
-func isMistake(err error) bool {
-	_, namesField := errors.AsType[*setting.Error](err)
-	return namesField && !platform.IsPortInUse(err)
 }
 
 // Router returns the present router, or why the host serves alone. It never waits. The router may end at any time.
@@ -259,6 +253,7 @@ func (s *Supervisor) awaitGoroutines() {
 	new(panics.Group).Go(s.stopped, func() { // Nobody waits for the group, since it may never end.
 		defer close(done)
 		s.goroutines.Wait()
+		s.namespace.Close() // No reload uses it any more, since finish has waited for the last one.
 	})
 	s.isAbandoned = s.programCalls.Await(done, stuckLimit) != nil
 }
