@@ -319,7 +319,7 @@ func formatSet[T fmt.Stringer](list []T) string {
 	return fmt.Sprint(slices.Compact(words))
 }
 
-// formatPorts returns the same text for all ways to write a set of ports. It sorts ranges in place.
+// formatPorts returns the same text for all ways to write a set of ports.
 func formatPorts(ranges []spec.PortRange) string {
 	ranges = slices.SortedFunc(slices.Values(ranges), func(a, b spec.PortRange) int { return cmp.Compare(a.First, b.First) })
 	var joined []spec.PortRange

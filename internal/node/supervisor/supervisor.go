@@ -80,8 +80,8 @@ type Options struct {
 }
 
 // Start opens a node's first router on a machine, or lets the host serve alone. It fails if the machine blames a setting, or if a
-// required router does not open. The node owns the specification's TUN from now on, even after an error. source
-// is what has made first.
+// required router does not open. The node owns the specification's TUN from now on, even after an error. The source
+// must be the one that has made the first specification.
 func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Options) (*Supervisor, error) {
 	sp := new(*first)
 	sp.PausesTakeovers = options.PausesTakeovers
