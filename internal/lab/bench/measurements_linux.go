@@ -20,6 +20,8 @@ type measurement struct {
 	wrk  bool // needs the program wrk
 	// onRequest says that the measurement runs only if -only names it.
 	onRequest bool
+	// prepare is called for each testbed before anything is measured. It may be nil.
+	prepare func(*testbed) error
 }
 
 // The rows of the table.
@@ -32,6 +34,7 @@ const (
 	rowUDPFits    = "UDP, 1,400 bytes, kpps"
 	rowUDPTooLong = "UDP, 1,500 bytes, kpps"
 	rowHTTP       = "HTTP, keep-alive, requests/s"
+	rowHTTPOld    = "HTTP, connections older than 30 s, requests/s"
 	rowHTTPErrors = "HTTP, keep-alive, errors per 1,000 requests"
 	rowHTTPConn   = "HTTP, one connection per request, requests/s"
 	rowConnErrors = "HTTP, one connection per request, errors per 1,000"
@@ -53,6 +56,7 @@ var measurements = []measurement{
 	{name: "udp", rows: []string{rowUDP}, run: measureUDP(64), udp: true},
 	{name: "udplong", rows: []string{rowUDPFits, rowUDPTooLong}, run: measureUDP(1400, 1500), udp: true, onRequest: true},
 	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: measureKeepAlive, wrk: true},
+	{name: "httpold", rows: []string{rowHTTPOld}, prepare: (*testbed).dialOldConns, run: measureOldConns, onRequest: true},
 	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureConnections, wrk: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
 }

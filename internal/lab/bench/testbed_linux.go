@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/vishvananda/netlink"
 
@@ -22,6 +24,8 @@ type testbed struct {
 	serving       *lab.Host       // the one of the two that has to serve the client
 	target        netip.Addr      // what the client dials
 	processes     []*launch.Child // the routers that run, or HAProxy
+	oldConns      []net.Conn      // the connections of measureOldConns
+	oldFrom       time.Time       // when they count as old
 }
 
 // newTestbed builds a testbed and waits until the client reaches a server through the
