@@ -136,6 +136,7 @@ func (r *Router) Status() status.Status {
 	s.UnlistedQUIC = sp.ListUnlistedQUIC(r.parts.Network)
 	s.UnbalancedAddrs = sp.ListUnbalancedAddrs(r.parts.Network)
 	s.OmittedInterfaces = r.parts.Network.OmittedInterfaces(st.own.Addrs())
+	s.ReversePathWarning = r.parts.Network.ReversePathWarning(st.own.Addrs())
 	s.NoStandby, s.Survivor = s.FindObstacle(r.standby.SharesLink)
 	return s
 }
