@@ -41,9 +41,12 @@ func clsactOf(nic netlink.Link) netlink.Qdisc {
 	}}
 }
 
-// checkQdisc returns an error if an interface has a qdisc in the place of clsact that will not do. It asks in
-// the calling thread's network namespace, and by hand, since the library does not read egress blocks.
-func checkQdisc(nic netlink.Link) error {
+// A qdiscError says that an interface's qdisc leaves no room for the filters.
+type qdiscError struct{ error }
+
+// checkQdisc reports whether an interface has a clsact qdisc. It returns a qdiscError if the qdisc in that place will
+// not do. It asks in the calling thread's network namespace, and by hand, since the library does not read egress blocks.
+func checkQdisc(nic netlink.Link) (found bool, err error) {
 	name := nic.Attrs().Name
 	messages, err := network.RetryDump(func() ([][]byte, error) {
 		request := nl.NewNetlinkRequest(unix.RTM_GETQDISC, unix.NLM_F_DUMP)
@@ -51,7 +54,7 @@ func checkQdisc(nic netlink.Link) error {
 		return request.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWQDISC)
 	})
 	if err != nil {
-		return fmt.Errorf("qdiscs of %s: %w", name, err)
+		return false, fmt.Errorf("qdiscs of %s: %w", name, err)
 	}
 	for _, m := range messages {
 		if q := nl.DeserializeTcMsg(m); int(q.Ifindex) != nic.Attrs().Index || q.Parent != netlink.HANDLE_CLSACT {
@@ -59,21 +62,22 @@ func checkQdisc(nic netlink.Link) error {
 		}
 		attrs, err := nl.ParseRouteAttr(m[nl.SizeofTcMsg:])
 		if err != nil {
-			return fmt.Errorf("qdiscs of %s: %w", name, err)
+			return false, fmt.Errorf("qdiscs of %s: %w", name, err)
 		}
 		for _, a := range attrs {
 			switch kind := a.Attr.Type; {
 			case kind == nl.TCA_KIND && unix.ByteSliceToString(a.Value) == "ingress":
 				// It would accept the filters of both directions, and put both on its only hook.
-				return fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
-					"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", name)
+				return false, qdiscError{fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
+					"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", name)}
 			case kind == nl.TCA_INGRESS_BLOCK, kind == nl.TCA_EGRESS_BLOCK:
-				return fmt.Errorf("interface %s shares its filters with others, which before Linux 6.6 leaves no room for the datapath: "+
-					"give it a clsact qdisc without a block", name)
+				return false, qdiscError{fmt.Errorf("interface %s shares its filters with others, which before Linux 6.6 leaves no room for the datapath: "+
+					"give it a clsact qdisc without a block", name)}
 			}
 		}
+		found = true
 	}
-	return nil
+	return found, nil
 }
 
 // listFilters returns the filters on both hooks of an interface. One that is gone has none.
@@ -92,6 +96,28 @@ func listFilters(nl *netlink.Handle, nic netlink.Link) (all []netlink.Filter, er
 func isOwnFilter(f netlink.Filter) bool {
 	b, ok := f.(*netlink.BpfFilter)
 	return ok && strings.HasPrefix(b.Name, filterPrefix)
+}
+
+// hasOwnFilter reports whether a router has added one of the filters to a hook.
+func hasOwnFilter(filters []netlink.Filter, parent uint32) bool {
+	return slices.ContainsFunc(filters, func(f netlink.Filter) bool { return f.Attrs().Parent == parent && isOwnFilter(f) })
+}
+
+// isAttached reports whether the programs are still on these hooks of an interface.
+func (progs *programs) isAttached(nl *netlink.Handle, nic netlink.Link, hooks ...ebpf.AttachType) (bool, error) {
+	if !progs.noTCX {
+		return true, nil // A link does not depend on a qdisc.
+	}
+	filters, err := listFilters(nl, nic)
+	if err != nil {
+		return false, err
+	}
+	for _, at := range hooks {
+		if !hasOwnFilter(filters, filterParents[at]) {
+			return false, nil
+		}
+	}
+	return true, nil
 }
 
 // ownsQdisc reports whether the filter says that a router has created its qdisc.
@@ -157,8 +183,8 @@ func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.At
 // removeFilter removes a router's filter. The last one goes together with its qdisc, if a router has created that.
 func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error {
 	filters, err := listFilters(nl, nic)
-	if err != nil || len(filters) == 0 {
-		return err
+	if err != nil || !hasOwnFilter(filters, f.Attrs().Parent) {
+		return err // If the filter is gone, another program's may have its place.
 	}
 	if len(filters) == 1 && ownsQdisc(filters[0]) {
 		return ignore(nl.QdiscDel(clsactOf(nic)), unix.ENODEV, unix.ENOENT)

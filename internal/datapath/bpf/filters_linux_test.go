@@ -1,0 +1,143 @@
+package bpf
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// newFilterRig returns a started rig that has tc filters. Clients come by eth0, and by eth1, which has no address. Replies
+// may also leave by eth2.
+func newFilterRig(t *testing.T) *rig {
+	r := newRig(t)
+	r.config.noTCX = skip.HasLinux(6, 6) // On an older kernel, the router must find that out itself.
+	r.interfaces = []string{"eth0", "eth1"}
+	r.addLink("eth1")
+	r.addLink("eth2", netip.MustParseAddr("198.18.7.1"))
+	return r.start()
+}
+
+// runUntilEnd calls Run until the test ends.
+func (r *rig) runUntilEnd() {
+	ctx, cancel := context.WithCancel(context.Background())
+	ended := make(chan error)
+	go func() { ended <- r.Run(ctx) }()
+	r.t.Cleanup(func() {
+		cancel()
+		require.NoError(r.t, <-ended)
+	})
+}
+
+func (r *rig) linkNamed(name string) netlink.Link {
+	link, err := r.host.Netlink().LinkByName(name)
+	require.NoError(r.t, err)
+	return link
+}
+
+// ownFilters returns the router's filters on an interface.
+func (r *rig) ownFilters(name string) []netlink.Filter {
+	filters, err := listFilters(r.host.Netlink(), r.linkNamed(name))
+	require.NoError(r.t, err)
+	return slices.DeleteFunc(filters, func(f netlink.Filter) bool { return !isOwnFilter(f) })
+}
+
+func (r *rig) blockedBy() string {
+	stats, err := r.Stats()
+	require.NoError(r.t, err)
+	return stats.Blocked
+}
+
+func ingressQdiscOf(link netlink.Link) netlink.Qdisc {
+	return &netlink.Ingress{QdiscAttrs: *clsactOf(link).Attrs()}
+}
+
+// The kernel's notification brings the filters back, before the periodic repair would.
+func TestDeletedFiltersComeBack(t *testing.T) {
+	const beforePeriodicRepair = 8 * time.Second
+	for name, want := range map[string]int{"eth0": 2, "eth1": 2, "eth2": 1, "carom0": 1} {
+		t.Run(name, func(t *testing.T) {
+			r := newFilterRig(t)
+			r.runUntilEnd()
+			areBack := func() bool { return len(r.ownFilters(name)) == want && r.blockedBy() == "" }
+			require.True(t, areBack())
+			for _, f := range r.ownFilters(name) {
+				require.NoError(t, r.host.Netlink().FilterDel(f))
+				require.Eventually(t, areBack, beforePeriodicRepair, 10*time.Millisecond, "one filter was deleted")
+			}
+			qdisc := clsactOf(r.linkNamed(name))
+			require.NoError(t, r.host.Netlink().QdiscDel(qdisc))
+			require.NoError(t, ignore(r.host.Netlink().QdiscAdd(qdisc), unix.EEXIST))
+			require.Eventually(t, areBack, beforePeriodicRepair, 10*time.Millisecond, "the qdisc was replaced")
+		})
+	}
+}
+
+// A repair needs no notification, and it leaves the place of the qdisc to the other program at first.
+func TestDeletedQdiscComesBackLater(t *testing.T) {
+	r := newFilterRig(t)
+	require.NoError(t, r.syncNICs())
+	require.Empty(t, r.log.String())
+
+	require.NoError(t, r.host.Netlink().QdiscDel(clsactOf(r.linkNamed("eth0"))))
+	require.Error(t, r.syncNICs())
+	require.False(t, r.has("qdisc eth0"))
+	require.Contains(t, r.blockedBy(), "has deleted the clsact qdisc of eth0")
+
+	for _, c := range r.nics {
+		if !c.lostAt.IsZero() {
+			c.lostAt = c.lostAt.Add(-datapath.YieldTime)
+		}
+	}
+	require.NoError(t, r.syncNICs())
+	require.Len(t, r.ownFilters("eth0"), 2)
+	require.Empty(t, r.blockedBy())
+	require.Contains(t, r.log.String(), filtersAreBack)
+}
+
+func TestIngressQdiscTakesThePlace(t *testing.T) {
+	r := newFilterRig(t)
+	nl := r.host.Netlink()
+	replace := func(old, next netlink.Qdisc) {
+		require.NoError(t, nl.QdiscDel(old))
+		require.NoError(t, nl.QdiscAdd(next))
+	}
+
+	egressOnly := r.linkNamed("eth2")
+	replace(clsactOf(egressOnly), ingressQdiscOf(egressOnly))
+	require.ErrorContains(t, r.syncNICs(), "eth2 has an ingress qdisc")
+	require.NoError(t, r.syncNICs(), "the router says it once")
+	require.Empty(t, r.blockedBy())
+	replace(ingressQdiscOf(egressOnly), clsactOf(egressOnly))
+	require.NoError(t, r.addEgressNICs())
+	require.Len(t, r.ownFilters("eth2"), 1)
+
+	forClients := r.linkNamed("eth0")
+	replace(clsactOf(forClients), ingressQdiscOf(forClients))
+	require.Error(t, r.syncNICs())
+	require.Contains(t, r.blockedBy(), "eth0 has an ingress qdisc")
+	replace(ingressQdiscOf(forClients), clsactOf(forClients))
+	require.NoError(t, r.syncNICs())
+	require.Empty(t, r.blockedBy())
+	require.Len(t, r.ownFilters("eth0"), 2)
+}
+
+func TestCloseLeavesFilterThatHasTakenThePlace(t *testing.T) {
+	r := newFilterRig(t)
+	for _, f := range r.ownFilters("eth0") {
+		other := &netlink.BpfFilter{FilterAttrs: *f.Attrs(), Fd: r.progs.objects.Ingress.FD(), Name: "agent", DirectAction: true}
+		require.NoError(t, r.host.Netlink().FilterReplace(other))
+	}
+	require.NoError(t, r.Close())
+	filters, err := listFilters(r.host.Netlink(), r.linkNamed("eth0"))
+	require.NoError(t, err)
+	require.Len(t, filters, 2)
+}
