@@ -208,7 +208,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 		for in := range lab.Injections(t) {
 			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
 			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersDir(), 0o700)))
-			r.requireReported(in, func() error { return Remove(folder) }, "openConntrack", "readPinned") // they only count connections
+			r.requireReported(in, func() error { return Remove(folder) }, "readPinned") // it only counts connections
 		}
 	}
 }

@@ -45,7 +45,7 @@ func withLeftoverFlows(f func(served []dpr.FlowKey, others int, sockets *network
 			served = append(served, flow.inner)
 		}
 	}
-	sockets, err := network.OpenSockets()
+	sockets, err := network.OpenSockets(network.BoundInterfaces)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,156 @@
+package network
+
+import (
+	"net"
+	"net/netip"
+	"os/exec"
+	"runtime"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func noInterfaces() ([]int, error) { return nil, nil }
+
+// listenOn starts a server that is bound to an interface, or to none if device is empty.
+func (h *bareHost) listenOn(t *testing.T, device, address string) net.Listener {
+	ln, err := h.Listen("tcp", address)
+	require.NoError(t, err)
+	t.Cleanup(func() { ln.Close() })
+	raw, err := ln.(*net.TCPListener).SyscallConn()
+	require.NoError(t, err)
+	require.NoError(t, raw.Control(func(fd uintptr) { require.NoError(t, unix.BindToDevice(int(fd), device)) }))
+	return ln
+}
+
+// connect returns the key of a connection that ln has accepted, and which stays open until the test ends.
+func (h *bareHost) connect(t *testing.T, to string, ln net.Listener) dpr.FlowKey {
+	c, err := h.DialContext(t.Context(), "tcp", to)
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	accepted, err := ln.Accept()
+	require.NoError(t, err)
+	t.Cleanup(func() { accepted.Close() })
+	return dpr.FlowKey{Client: netip.MustParseAddrPort(c.LocalAddr().String()), Frontend: netip.MustParseAddrPort(to)}
+}
+
+// unusedAt returns the key of a connection that has never existed.
+func unusedAt(frontend netip.AddrPort) dpr.FlowKey {
+	return dpr.FlowKey{Client: netip.AddrPortFrom(frontend.Addr().Next(), 1), Frontend: frontend}
+}
+
+func stateOf(t *testing.T, sockets *Sockets, key dpr.FlowKey) control.SocketState {
+	states, err := sockets.SocketStates([]dpr.FlowKey{key})
+	require.NoError(t, err)
+	return states[0]
+}
+
+// The kernel finds a socket that is bound to an interface only if the request names that interface.
+func TestConnectionsOfABoundServerAreFound(t *testing.T) {
+	l := lab.NewForTest(t)
+	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
+	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
+	ofRouter := h.open(t, "192.0.2.1").Sockets
+	for _, address := range []string{"192.0.2.1:0", "[fd00::1]:0"} {
+		for _, device := range []string{"", "eth0"} {
+			ln := h.listenOn(t, device, address)
+			key := client.connect(t, ln.Addr().String(), ln)
+			keys := []dpr.FlowKey{key, unusedAt(key.Frontend)}
+			want := []control.SocketState{control.SocketOpen, control.SocketGone}
+
+			states, err := ofRouter.SocketStates(keys)
+			require.NoError(t, err)
+			require.Equal(t, want, states, "a router, at %s on %q", address, device)
+			require.True(t, ofRouter.HasConnection(key, false), "at %s on %q", address, device)
+
+			require.NoError(t, h.Do(func() error {
+				ofCommand, err := OpenSockets(BoundInterfaces)
+				if err != nil {
+					return err
+				}
+				defer ofCommand.Close()
+				states, err = ofCommand.SocketStates(keys)
+				return err
+			}))
+			require.Equal(t, want, states, "a command, at %s on %q", address, device)
+		}
+	}
+}
+
+// A lookup that has never found anything at a frontend may be blind there. It does not see a server that is bound to lo.
+func TestUnseenIsNotGone(t *testing.T) {
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "192.0.2.2/24")
+	sockets := h.open(t, "192.0.2.1").Sockets
+	seen := unusedAt(netip.MustParseAddrPort("192.0.2.1:80"))
+	unseen := unusedAt(netip.MustParseAddrPort("192.0.2.2:80"))
+	ln := h.listenOn(t, "", seen.Frontend.String())
+	h.listenOn(t, "lo", unseen.Frontend.String())
+	require.Equal(t, control.SocketGone, stateOf(t, sockets, seen))
+	require.Equal(t, control.SocketUnknown, stateOf(t, sockets, unseen))
+	require.NoError(t, ln.Close())
+	require.Equal(t, control.SocketGone, stateOf(t, sockets, seen), "after the server's end")
+}
+
+// A listener makes its port visible, although a NAT rule leads past it. Docker's proxy is such a listener.
+func TestConnectionsInAZoneAreFound(t *testing.T) {
+	l := lab.NewForTest(t)
+	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
+	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
+	_, err := h.Run(exec.Command(skip.Without(t, "nft"), `add table inet t
+		add chain inet t nat { type nat hook prerouting priority -100; }
+		add chain inet t in { type filter hook prerouting priority -300; }
+		add chain inet t out { type filter hook output priority -300; }
+		add rule inet t nat tcp dport 80 redirect to 8080
+		add rule inet t in tcp dport 80 ct zone set 5
+		add rule inet t out tcp sport 8080 ct zone set 5`))
+	require.NoError(t, err)
+	h.listenOn(t, "", ":80")
+	ln := h.listenOn(t, "", ":8080")
+	keys := []dpr.FlowKey{client.connect(t, "192.0.2.1:80", ln), client.connect(t, "[fd00::1]:80", ln)}
+	sockets := h.open(t, "192.0.2.1").Sockets
+	for _, key := range keys {
+		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), "%v", key)
+		require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(key.Frontend)), "%v", key)
+	}
+}
+
+// systemd's ProcSubset hides the file that counts the tracked connections.
+func TestHiddenProcMayHaveEntries(t *testing.T) {
+	lab.NewForTest(t)
+	var mayHaveEntries bool
+	done := make(chan error)
+	go func() {
+		runtime.LockOSThread() // The thread ends with its mounts.
+		err := unix.Unshare(unix.CLONE_NEWNS)
+		if err == nil {
+			err = unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, "")
+		}
+		if err == nil {
+			err = unix.Mount("none", "/proc/sys", "tmpfs", 0, "")
+		}
+		mayHaveEntries = new(conntrackSocket).mayHaveEntries()
+		done <- err
+	}()
+	require.NoError(t, <-done)
+	require.True(t, mayHaveEntries)
+}
+
+// Sockets that went on without connection tracking would never see a container's connection.
+func TestSocketsNeedAllDescriptors(t *testing.T) {
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
+	require.NoError(t, h.Do(func() error {
+		return lab.ExhaustDescriptors(func() (*Sockets, error) {
+			sockets, err := OpenSockets(noInterfaces)
+			if err == nil {
+				require.NotNil(t, sockets.conntrack)
+			}
+			return sockets, err
+		})
+	}))
+}
