@@ -124,6 +124,35 @@ func TestGuestBothDatapaths(t *testing.T) {
 	}.runAs(t, bpf)
 }
 
+// A flowtable has the connections to containers, and the kernel then leaves their TCP states out of its responses.
+// Idle connections outlast the lookups of their sockets.
+func TestGuestFlowtable(t *testing.T) {
+	const untilLookedUp = 45 * time.Second
+	row := situation{
+		name: "idle", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.useContainers()
+			for _, h := range s.hosts {
+				h.shell(`nft 'table inet shortcut {
+				flowtable fast { hook ingress priority 0; devices = { eth0, docker0 }; }
+				chain pass { type filter hook forward priority 0; meta l4proto tcp flow add @fast; }
+			}'
+			echo 600 >/proc/sys/net/netfilter/nf_flowtable_tcp_timeout`)
+			}
+		},
+		play: func(s *site) {
+			s.dialMany(s.host(1), 8, s.hold)
+			s.exchangeOnAll()
+			time.Sleep(untilLookedUp)
+			require.Contains(s.t, s.host(2).shell("cat /proc/net/nf_conntrack"), "[OFFLOAD]")
+			s.exchangeOnAll()
+		},
+	}
+	row.runAs(t, bpf)
+	row.runAs(t, userspace)
+}
+
 // killUnderLoad is a cheap form of restartUnderLoad.
 func killUnderLoad(s *site) {
 	s.dialMany(s.host(1), 8, s.hold)
