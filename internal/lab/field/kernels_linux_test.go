@@ -125,10 +125,10 @@ func TestGuestBothDatapaths(t *testing.T) {
 }
 
 // A flowtable has the connections to containers, and the kernel then leaves their TCP states out of its responses.
-// Idle connections outlast the lookups of their sockets.
+// Idle connections outlast the lookups of their sockets. The datapath in user space does not work with a flowtable.
 func TestGuestFlowtable(t *testing.T) {
 	const untilLookedUp = 45 * time.Second
-	row := situation{
+	situation{
 		name: "idle", hosts: 2, noNAT: true,
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
@@ -148,9 +148,7 @@ func TestGuestFlowtable(t *testing.T) {
 			require.Contains(s.t, s.host(2).shell("cat /proc/net/nf_conntrack"), "[OFFLOAD]")
 			s.exchangeOnAll()
 		},
-	}
-	row.runAs(t, bpf)
-	row.runAs(t, userspace)
+	}.runAs(t, bpf)
 }
 
 // killUnderLoad is a cheap form of restartUnderLoad.
