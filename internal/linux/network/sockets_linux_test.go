@@ -6,8 +6,10 @@ import (
 	"os/exec"
 	"runtime"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -83,6 +85,21 @@ func TestConnectionsOfABoundServerAreFound(t *testing.T) {
 	}
 }
 
+// Each interface costs the packet loop one request for each lookup, and a host may have many bridges for containers.
+func TestLookupsLeaveOutEgressOnlyInterfaces(t *testing.T) {
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
+	_, err := h.Run(exec.Command(skip.Without(t, "sh"), "-ec", `ip link add br0 up type bridge
+		ip address add 172.17.0.1/16 dev br0`))
+	require.NoError(t, err)
+	host := h.open(t, "192.0.2.1")
+	view, err := host.View(nil)
+	require.NoError(t, err)
+	require.Len(t, view.Interfaces, 2)
+	indexes, err := host.InterfaceIndexes()
+	require.NoError(t, err)
+	require.Equal(t, []int{view.Own[netip.MustParseAddr("192.0.2.1")]}, indexes)
+}
+
 // A lookup that has never found anything at a frontend may be blind there. It does not see a server that is bound to lo.
 func TestUnseenIsNotGone(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "192.0.2.2/24")
@@ -118,6 +135,15 @@ func TestConnectionsInAZoneAreFound(t *testing.T) {
 		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), "%v", key)
 		require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(key.Frontend)), "%v", key)
 	}
+
+	// A listing finds the service without connections, and the next one is far off.
+	require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
+	client.connect(t, "192.0.2.1:8080", ln) // Nothing is listed while nothing is tracked.
+	sockets.conntrack.zonesUntil = time.Time{}
+	require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(keys[0].Frontend)))
+	require.NotZero(t, sockets.conntrack.zonesUntil)
+	sockets.conntrack.zonesUntil = time.Now().Add(time.Hour)
+	require.Equal(t, control.SocketOpen, stateOf(t, sockets, client.connect(t, "192.0.2.1:80", ln)), "after a quiet time")
 }
 
 // systemd's ProcSubset hides the file that counts the tracked connections.
