@@ -1,0 +1,118 @@
+package network
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/gateway"
+)
+
+// LocalClients are this host itself and its containers. Their packets pass no interface for clients or peers, so carom
+// neither balances nor counts their connections.
+//
+// A socket does not say by which interface its packets arrive, and replies may leave by another. So in doubt a client is
+// not local: a drain that waits too long does less harm than one that ends while a client is still connected.
+type LocalClients struct {
+	host           *Host
+	own            map[netip.Addr]int
+	containerLinks map[int]bool   // by index
+	networks       []netip.Prefix // those that are routed to containers
+}
+
+// containerLinkTypes are the types of the interfaces that lead to containers.
+var containerLinkTypes = []string{"bridge", "veth", "netkit"}
+
+// LocalClients asks the kernel for this host's addresses, and for the routes to its containers.
+func (h *Host) LocalClients() (*LocalClients, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil, os.ErrClosed
+	}
+	own, err := h.ownAddrs()
+	if err != nil {
+		return nil, err
+	}
+	links, err := RetryDump(h.nl.LinkList)
+	if err != nil {
+		return nil, fmt.Errorf("list interfaces: %w", err)
+	}
+	local := &LocalClients{host: h, own: own, containerLinks: map[int]bool{}}
+	for _, link := range links {
+		isCaptured := func(c Interface) bool { return c.Name == link.Attrs().Name && !c.IsEgressOnly() }
+		if !slices.Contains(containerLinkTypes, link.Type()) || slices.ContainsFunc(h.interfaces, isCaptured) {
+			continue
+		}
+		if err := local.addLink(link.Attrs().Index); err != nil {
+			return nil, fmt.Errorf("list the routes of %s: %w", link.Attrs().Name, err)
+		}
+	}
+	return local, nil
+}
+
+// addLink adds an interface for containers, and its networks. The caller holds the host's mu.
+func (l *LocalClients) addLink(index int) error {
+	l.containerLinks[index] = true
+	routes, err := RetryDump(func() ([]netlink.Route, error) {
+		return l.host.filtering.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{LinkIndex: index}, netlink.RT_FILTER_OIF)
+	})
+	if errors.Is(err, unix.ENODEV) { // The container has just ended.
+		return nil
+	}
+	for _, r := range routes {
+		if l.leadsToContainers(r) {
+			l.networks = append(l.networks, destinationOf(r))
+		}
+	}
+	return err
+}
+
+// Contains reports whether a client is local. It asks the kernel only about the addresses in the containers' networks,
+// for which there may be a more specific route.
+func (l *LocalClients) Contains(client netip.Addr) bool {
+	if _, isOwn := l.own[client]; isOwn || client.IsLoopback() {
+		return true
+	}
+	if !slices.ContainsFunc(l.networks, func(network netip.Prefix) bool { return network.Contains(client) }) {
+		return false
+	}
+	return slices.ContainsFunc(l.host.matchRoutes(client), l.leadsToContainers)
+}
+
+// leadsToContainers reports whether a route ends on an interface for containers, as that to Docker's network or to one
+// of Calico's pods does. The clients behind a default route or a gateway may arrive by any interface.
+func (l *LocalClients) leadsToContainers(r netlink.Route) bool {
+	if !l.containerLinks[r.LinkIndex] || destinationOf(r).Bits() <= gateway.MaxDefaultBits || r.Via != nil {
+		return false
+	}
+	nextHop, hasNextHop := netip.AddrFromSlice(r.Gw)
+	_, isOwn := l.own[nextHop.Unmap()] // Cilium routes its pods through an address of the host.
+	return !hasNextHop || isOwn
+}
+
+// destinationOf returns the network to which a route leads, or the zero Prefix if the route names none.
+func destinationOf(r netlink.Route) netip.Prefix {
+	if r.Dst == nil {
+		return netip.Prefix{}
+	}
+	addr, _ := netip.AddrFromSlice(r.Dst.IP)
+	bits, _ := r.Dst.Mask.Size()
+	return netip.PrefixFrom(addr.Unmap(), bits)
+}
+
+// matchRoutes returns the routing table's entry for an address, or nothing after an error.
+func (h *Host) matchRoutes(a netip.Addr) []netlink.Route {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.closed {
+		return nil
+	}
+	entries, _ := h.nl.RouteGetWithOptions(a.AsSlice(), &netlink.RouteGetOptions{FIBMatch: true})
+	return entries
+}

@@ -1,0 +1,79 @@
+package network
+
+import (
+	"net/netip"
+	"os/exec"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+func TestWhichClientsAreLocal(t *testing.T) {
+	skip.Without(t, "ip")
+	h := addBareHost(t, lab.NewForTest(t), "a", "10.1.0.1/24", "fd01::1/64")
+	host := h.open(t, "10.1.0.1")
+	out, err := h.Run(exec.Command("sh", "-ec", `
+		ip link add docker0 up type bridge
+		ip link add pod0 up type veth peer name other
+		ip link set other up
+		ip link add private link other up type macvlan
+		ip address add 172.17.0.1/16 dev docker0
+		ip address add fd17::1/64 dev docker0 nodad
+		ip address add 10.9.0.1/24 dev private
+		ip route add 10.244.0.5 dev pod0
+		ip route add fd44::5 dev pod0
+		ip route add 10.1.0.77 dev pod0
+		ip route add 10.245.0.0/24 via 172.17.0.1
+		ip route add 172.17.9.0/24 dev eth0
+		ip route add 192.0.2.0/24 via 172.17.0.254
+		ip route add default dev pod0`))
+	require.NoError(t, err, out)
+	local, err := host.LocalClients()
+	require.NoError(t, err)
+	for _, tt := range []struct {
+		who, addr string
+		isLocal   bool
+	}{
+		{"the host", "10.1.0.1", true},
+		{"the host in IPv6", "fd01::1", true},
+		{"the host at a further loopback address", "127.0.0.2", true},
+		{"a container on a bridge", "172.17.0.2", true},
+		{"a container on a bridge in IPv6", "fd17::2", true},
+		{"a routed pod", "10.244.0.5", true},
+		{"a routed pod in IPv6", "fd44::5", true},
+		{"a pod with an address from the clients' network", "10.1.0.77", true},
+		{"a pod behind an address of the host", "10.245.0.5", true},
+		{"a neighbour", "10.1.0.2", false},
+		{"a neighbour in IPv6", "fd01::2", false},
+		{"a client with an address from the containers' network", "172.17.9.2", false},
+		{"a client whose replies leave by a second network card", "10.9.0.2", false},
+		{"a client whose replies leave by another gateway", "192.0.2.2", false},
+		{"a client whose replies leave by another default route", "203.0.113.2", false},
+		{"a client without a route", "2001:db8::2", false},
+	} {
+		require.Equal(t, tt.isLocal, local.Contains(netip.MustParseAddr(tt.addr)), tt.who)
+	}
+}
+
+// BenchmarkLocalClients measures what each client's address costs on a host with containers.
+func BenchmarkLocalClients(b *testing.B) {
+	l := lab.NewForTest(b)
+	h, err := l.AddHostWithPorts("a", portWith("10.1.0.1/8"))
+	require.NoError(b, err)
+	_, err = l.AddContainer(h, "container")
+	require.NoError(b, err)
+	var host *Host
+	require.NoError(b, h.Do(func() (err error) {
+		host, err = Open(Config{Node: h.Addr4()})
+		return err
+	}))
+	defer host.Close()
+	local, err := host.LocalClients()
+	require.NoError(b, err)
+	for client := h.Addr4().Next(); b.Loop(); client = client.Next() {
+		require.False(b, local.Contains(client))
+	}
+}
