@@ -78,7 +78,9 @@ func TestLocalSessionsDoNotCountAfterARestart(t *testing.T) {
 		cfg := a.role("").config()
 		cfg.Datapath = datapath
 		cfg.Services[0].Proto = dpr.UDP
+		begin(a.Host, container)
 		a.open(t, cfg)
+		talk() // The router is still learning which sessions there are.
 		w.await(t)
 		begin(a.Host, container, w.client)
 		a.requireCount(t, 1)
