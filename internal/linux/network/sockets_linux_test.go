@@ -146,6 +146,27 @@ func TestConnectionsInAZoneAreFound(t *testing.T) {
 	require.Equal(t, control.SocketOpen, stateOf(t, sockets, client.connect(t, "192.0.2.1:80", ln)), "after a quiet time")
 }
 
+// The table of a host with containers may be large, and most such hosts have no zones.
+func TestZonesAreNotSoughtWhereConnectionsAreFound(t *testing.T) {
+	l := lab.NewForTest(t)
+	client := addBareHost(t, l, "client", "192.0.2.9/24")
+	h := addBareHost(t, l, "a", "192.0.2.1/24")
+	_, err := h.Run(exec.Command(skip.Without(t, "nft"), `add table inet t
+		add chain inet t nat { type nat hook prerouting priority -100; }
+		add rule inet t nat tcp dport 80 redirect to 8080`))
+	require.NoError(t, err)
+	ln := h.listenOn(t, "", ":8080")
+	sockets := h.open(t, "192.0.2.1").Sockets
+	for _, frontend := range []string{"192.0.2.1:80", "192.0.2.1:8080"} {
+		key := client.connect(t, frontend, ln)
+		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), frontend)
+		require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(key.Frontend)), frontend)
+		require.Zero(t, sockets.conntrack.zonesUntil, frontend)
+	}
+	stateOf(t, sockets, unusedAt(netip.MustParseAddrPort("192.0.2.1:81")))
+	require.NotZero(t, sockets.conntrack.zonesUntil, "the control")
+}
+
 // systemd's ProcSubset hides the file that counts the tracked connections.
 func TestHiddenProcMayHaveEntries(t *testing.T) {
 	lab.NewForTest(t)
