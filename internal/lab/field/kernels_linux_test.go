@@ -125,30 +125,43 @@ func TestGuestBothDatapaths(t *testing.T) {
 }
 
 // A flowtable has the connections to containers, and the kernel then leaves their TCP states out of its responses.
-// Idle connections outlast the lookups of their sockets. The datapath in user space does not work with a flowtable.
+// Idle connections outlast the lookups of their sockets.
 func TestGuestFlowtable(t *testing.T) {
 	const untilLookedUp = 45 * time.Second
+	// In user space no packet may skip the hooks. A flowtable on lo gets none, but still marks the entries as offloaded.
+	for _, row := range []struct{ datapath, devices string }{{bpf, "eth0, docker0"}, {userspace, "lo"}} {
+		situation{
+			name: "idle", hosts: 2, noNAT: true,
+			arrange: func(s *site) { useFlowtable(s, row.devices, "meta l4proto tcp flow add @fast") },
+			play: func(s *site) {
+				s.dialMany(s.host(1), 8, s.hold)
+				s.exchangeOnAll()
+				time.Sleep(untilLookedUp)
+				require.Contains(s.t, s.host(2).shell("cat /proc/net/nf_conntrack"), "[OFFLOAD]")
+				s.exchangeOnAll()
+			},
+		}.runAs(t, row.datapath)
+	}
+
+	const exemption = "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast" // as in docs/SETUP.md
 	situation{
-		name: "idle", hosts: 2, noNAT: true,
-		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
-			s.useContainers()
-			for _, h := range s.hosts {
-				h.shell(`nft 'table inet shortcut {
-				flowtable fast { hook ingress priority 0; devices = { eth0, docker0 }; }
-				chain pass { type filter hook forward priority 0; meta l4proto tcp flow add @fast; }
+		name: "exempt", hosts: 2, noNAT: true,
+		arrange: func(s *site) { useFlowtable(s, "eth0, docker0", exemption) },
+		play:    func(s *site) { s.dialMany(s.host(1), 8, s.hold) },
+	}.runAs(t, userspace)
+}
+
+// useFlowtable puts the servers into containers, and gives each host a flowtable on some devices, which a rule fills.
+func useFlowtable(s *site, devices, rule string) {
+	s.configureAll("services", webRoundRobin)
+	s.useContainers()
+	for _, h := range s.hosts {
+		h.shell(fmt.Sprintf(`nft 'table inet shortcut {
+				flowtable fast { hook ingress priority 0; devices = { %s }; }
+				chain pass { type filter hook forward priority 0; %s; }
 			}'
-			echo 600 >/proc/sys/net/netfilter/nf_flowtable_tcp_timeout`)
-			}
-		},
-		play: func(s *site) {
-			s.dialMany(s.host(1), 8, s.hold)
-			s.exchangeOnAll()
-			time.Sleep(untilLookedUp)
-			require.Contains(s.t, s.host(2).shell("cat /proc/net/nf_conntrack"), "[OFFLOAD]")
-			s.exchangeOnAll()
-		},
-	}.runAs(t, bpf)
+			echo 600 >/proc/sys/net/netfilter/nf_flowtable_tcp_timeout`, devices, rule))
+	}
 }
 
 // killUnderLoad is a cheap form of restartUnderLoad.
