@@ -10,6 +10,7 @@ import (
 // [Remove] would end. If the router still runs or was killed, the redirected ones that have just ended count, too.
 func CountLeftoverFlows() (flows int, err error) {
 	err = withLeftoverFlows(func(served []dpr.FlowKey, others int, sockets *network.Sockets) error {
+		sockets.DetectStoppedServers(served)
 		states, err := sockets.SocketStates(served)
 		flows = others + countOpen(states)
 		return err

@@ -114,6 +114,27 @@ func TestUnseenIsNotGone(t *testing.T) {
 	require.Equal(t, control.SocketGone, stateOf(t, sockets, seen), "after the server's end")
 }
 
+// A command that starts after the server's end has never found anything at its port. These Sockets cannot see bound servers.
+func TestStoppedServerIsToldFromUnseenOne(t *testing.T) {
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "fd00::1/64")
+	require.NoError(t, h.Do(func() error {
+		sockets, err := OpenSockets(noInterfaces)
+		require.NoError(t, err)
+		defer sockets.Close()
+		for _, addr := range []string{"192.0.2.1", "[fd00::1]"} {
+			stopped := unusedAt(netip.MustParseAddrPort(addr + ":80"))
+			unseen := unusedAt(netip.MustParseAddrPort(addr + ":81"))
+			h.listenOn(t, "eth0", unseen.Frontend.String())
+			require.Equal(t, control.SocketUnknown, stateOf(t, sockets, stopped), "the control, at %s", addr)
+
+			sockets.DetectStoppedServers([]dpr.FlowKey{stopped, unseen})
+			require.Equal(t, control.SocketGone, stateOf(t, sockets, stopped), "at %s", addr)
+			require.Equal(t, control.SocketUnknown, stateOf(t, sockets, unseen), "at %s", addr)
+		}
+		return nil
+	}))
+}
+
 // A listener makes its port visible, although a NAT rule leads past it. Docker's proxy is such a listener.
 func TestConnectionsInAZoneAreFound(t *testing.T) {
 	l := lab.NewForTest(t)
