@@ -15,6 +15,21 @@ const (
 	transportGossip    = "gossip"
 )
 
+// ClusterWide returns the settings in which hosts must agree to work together, by their keys and with their defaults.
+// A check compares the values with those of a router that may be of another release, so their form must not change.
+func (s *Settings) ClusterWide() map[string]string {
+	transport := transportBroadcast
+	if s.Transport != nil {
+		transport = transportGossip
+	}
+	return map[string]string{
+		"cluster":     strconv.Quote(s.Cluster),
+		"transport":   transport,
+		"tunnel_port": strconv.Itoa(int(s.tunnelPort())),
+		"report_port": strconv.Itoa(int(s.reportPort())),
+	}
+}
+
 // readPeers reads the transport of reports, and their destinations. With gossip, these are the hosts
 // through which this one finds the others.
 func (s *Settings) readPeers(top *section) {

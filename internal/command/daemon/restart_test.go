@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -33,5 +34,46 @@ func TestWhenARestartLosesConnections(t *testing.T) {
 		found := Readiness{lostState: []string{"its connections end"}}
 		running.judgeRestart(next, &found)
 		require.Equal(t, tt.want, found.LosesConnections, name)
+	}
+}
+
+func TestWhenARestartPartsFromPeers(t *testing.T) {
+	settings := strings.NewReplacer(":6082", "", "tunnel_port: 6080\n", "").Replace(goodSettings)
+	r := start(t, settings)
+	asItIs := func(*runningRouter) {}
+	for name, tt := range map[string]struct {
+		lines  string
+		change func(*runningRouter)
+		want   string // the warning's beginning, or empty for none
+	}{
+		"a name":            {"cluster: new", asItIs, `cluster: the running router and its peers have ""`},
+		"gossip":            {"transport: gossip", asItIs, "transport: the running router and its peers have broadcast"},
+		"a tunnel port":     {"tunnel_port: 7080", asItIs, "tunnel_port: the running router and its peers have 6080"},
+		"a report port":     {"report_port: 7082", asItIs, "report_port: the running router and its peers have 6082"},
+		"the defaults":      {"transport: broadcast\ntunnel_port: 6080\nreport_port: 6082", asItIs, ""},
+		"another setting":   {"max_flows: 4096", asItIs, ""},
+		"another version":   {"", func(running *runningRouter) { running.Version = "v0.0.1" }, ""},
+		"no peers":          {"cluster: new", func(running *runningRouter) { running.HasPeers = false }, ""},
+		"all have ended":    {"cluster: new", func(running *runningRouter) { running.HasRedirected = false }, ""},
+		"no router runs":    {"cluster: new", func(running *runningRouter) { *running = runningRouter{} }, ""},
+		"a key that is new": {"", func(running *runningRouter) { delete(running.ClusterWide, "transport") }, ""},
+	} {
+		r.write(settings + tt.lines + "\n")
+		next, err := config.Read(r.initial.File())
+		require.NoError(t, err, name)
+		running := r.describeRunning()
+		require.False(t, running.HasPeers)
+		running.HasPeers = true
+		running.HasRedirected = true
+		tt.change(&running)
+		var found Readiness
+		running.judgeRestart(next, &found)
+		require.Equal(t, tt.want != "", found.LosesConnections, name)
+		if tt.want == "" {
+			require.Empty(t, found.Warnings, name)
+			continue
+		}
+		require.Len(t, found.Warnings, 1, name)
+		require.Contains(t, found.Warnings[0], tt.want)
 	}
 }

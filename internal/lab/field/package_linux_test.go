@@ -179,10 +179,12 @@ func testPackagedCommand(t *testing.T, folder string) {
 	d.do("sed", "-i", "/^unknown:/d", "/etc/carom/carom.yaml")
 
 	// So does one with which the new router would end the connections.
-	d.do("sh", "-c", "echo 'datapath: userspace' >>/etc/carom/carom.yaml")
-	d.install(filepath.Join(folder, "1.deb"))
-	require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"))
-	d.do("sed", "-i", "/^datapath:/d", "/etc/carom/carom.yaml")
+	for _, line := range []string{"datapath: userspace", "cluster: another"} {
+		d.do("sh", "-c", "echo '"+line+"' >>/etc/carom/carom.yaml")
+		d.install(filepath.Join(folder, "1.deb"))
+		require.Equal(t, router, d.do("systemctl", "show", "--property=MainPID", "carom"), line)
+		d.do("sed", "-i", "/^"+line+"/d", "/etc/carom/carom.yaml")
+	}
 
 	upgraded := make(chan struct{})
 	asked := make(chan error)

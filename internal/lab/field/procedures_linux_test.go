@@ -354,38 +354,166 @@ func TestCheckSparesConnections(t *testing.T) {
 			t.Parallel()
 			s := newSite(t, 2, from)
 			h1 := s.host(1)
-			check := func(want int, when string) {
-				out, status := h1.carom("check")
-				require.Equal(t, want, status, "%s: %s", when, out)
-			}
 			s.startServers()
 			s.startRouters()
 			s.dialMany(h1, 8, s.hold)
 			h1.config["weight"] = "50"
-			check(cli.ExitOK, "a file for a reload")
-			h1.config["tunnel_port"] = "7080"
-			check(cli.ExitOK, "a restart that adopts the connections")
-			delete(h1.config, "tunnel_port")
+			h1.requireCheck(cli.ExitOK, "a file for a reload")
+			h1.config["period"] = "2s"
+			h1.requireCheck(cli.ExitOK, "a restart that adopts the connections")
+			delete(h1.config, "period")
 			if from == bpf {
 				pin := h1.config["pin"]
 				h1.config["pin"] = pin + "2"
-				check(cli.ExitLosesConnections, "another pin")
+				h1.requireCheck(cli.ExitLosesConnections, "another pin")
 				h1.config["pin"] = pin
 			}
 			h1.useDatapath(to)
-			check(cli.ExitLosesConnections, "another datapath")
+			h1.requireCheck(cli.ExitLosesConnections, "another datapath")
 			h1.drain("--keep")
-			check(cli.ExitLosesConnections, "an unfinished drain")
+			h1.requireCheck(cli.ExitLosesConnections, "an unfinished drain")
 			s.exchangeOnAll()
 
 			s.closeHeld(func(*connection) bool { return true })
 			h1.drain("--keep", "--wait")
-			check(cli.ExitOK, "a finished drain")
+			h1.requireCheck(cli.ExitOK, "a finished drain")
 
 			require.Contains(t, h1.mustCarom("undrain", "--wait"), "checked only for a listener")
 			s.dialMany(h1, 8, s.hold)
 			h1.stopRouter(unix.SIGTERM)
-			check(cli.ExitOK, "no router runs")
+			h1.requireCheck(cli.ExitOK, "no router runs")
+		})
+	}
+}
+
+// requireCheck requires an exit status of "carom check".
+func (h *host) requireCheck(want int, when string) {
+	h.t.Helper()
+	out, status := h.carom("check")
+	require.Equal(h.t, want, status, "%s, %s: %s", h.Name(), when, out)
+}
+
+// One redirected connection keeps both its entry host and its serving host from parting. Once they have parted, the
+// check blocks no restart that would join them again.
+func TestCheckKeepsPeersTogether(t *testing.T) {
+	lab.Require(t)
+	for _, datapath := range []string{bpf, userspace} {
+		for network, key := range map[string]string{"tcp": "tunnel_port", "udp": "report_port"} {
+			t.Run(datapath+"/"+network, func(t *testing.T) {
+				t.Parallel()
+				logtest.Expect(t, logtest.Outage, hostsDiffer, "connections of the last router end")
+				s := newSite(t, 2, datapath)
+				h1, h2 := s.host(1), s.host(2)
+				useTwoRoundRobins(s)
+				for _, h := range s.hosts {
+					h.startServer(h.Name(), ":80")
+				}
+				s.startRouters()
+				s.configureAll(key, "7080")
+				h1.requireCheck(cli.ExitOK, "no connection")
+				await(t, "h1 redirects", func() (string, bool) {
+					conn, err := s.dialFrom(network, 0, h1)
+					require.NoError(t, err)
+					require.NoError(t, s.hold(conn))
+					return "", conn.isRedirected()
+				})
+				s.exchangeOnAll()
+				h1.requireCheck(cli.ExitLosesConnections, "it forwards")
+				h2.requireCheck(cli.ExitLosesConnections, "it serves")
+
+				h1.follow("systemctl restart carom")
+				h2.awaitCheck()
+				delete(h1.config, key)
+				h1.requireCheck(cli.ExitOK, "the change is undone")
+			})
+		}
+	}
+}
+
+// hostsDiffer matches the warnings of hosts that differ in a cluster-wide setting.
+const hostsDiffer = "report-refused|its tunnel_port differs"
+
+// awaitCheck waits until "carom check" passes.
+func (h *host) awaitCheck() {
+	h.t.Helper()
+	await(h.t, "the check passes on "+h.Name(), func() (string, bool) {
+		out, status := h.carom("check")
+		return out, status == cli.ExitOK
+	})
+}
+
+// No connection breaks. A bound client moves once, to the host that it dials, and stays there when balancing resumes.
+func TestGuideChangingTheCluster(t *testing.T) {
+	lab.Require(t)
+	for _, row := range []struct{ key, value, datapath string }{
+		{"cluster", "production", bpf},
+		{"transport", "gossip", userspace},
+		{"tunnel_port", "7080", userspace},
+		{"report_port", "7082", bpf},
+	} {
+		t.Run(row.key, func(t *testing.T) {
+			s := newSiteWithSessions(t, row.datapath)
+			logtest.Expect(t, logtest.Late, hostsDiffer)
+			reloadAll := func(settings string) {
+				s.configureAll("services", "[{name: web, port: 80, "+settings+"}]")
+				for _, h := range s.hosts {
+					h.follow("systemctl reload carom")
+				}
+			}
+			// visitAll lets each client dial a host of its own, or one that is some places further, and returns their servers.
+			visitAll := func(further int) (servers []string) {
+				for client := range clients {
+					entry := s.hosts[(client+further)%len(s.hosts)]
+					conn := s.dialAs(client, kind{"tcp", entry.Addr4()}, 80)
+					servers = append(servers, conn.server)
+					require.NoError(t, conn.Close())
+				}
+				return servers
+			}
+			var dialled []string
+			for client := range clients {
+				dialled = append(dialled, s.hosts[client%len(s.hosts)].Name())
+			}
+			s.configureAll("services", "[{name: web, port: 80, persistence: 5m, policy: rr}]")
+			s.configureAll("peers", "[198.51.100.1, 198.51.100.2, 198.51.100.3]")
+			s.startServers()
+			s.startRouters()
+			require.NotEqual(t, dialled, visitAll(0))
+			for _, h := range s.hosts {
+				require.NoError(t, s.hold(s.mustDial(h))) // They come from one client, so two of them are redirected.
+			}
+			s.awaitBindings(clients + 1)
+
+			s.underLoad(func() { reloadAll("policy: stay") })
+			require.Equal(t, dialled, visitAll(0))
+			s.configureAll(row.key, row.value)
+			for _, h := range s.hosts {
+				h.requireCheck(cli.ExitLosesConnections, "redirected connections are open")
+			}
+			s.closeHeld((*connection).isRedirected)
+			for _, h := range s.hosts {
+				h.awaitCheck()
+				require.NoError(t, s.hold(s.mustDial(h)))
+			}
+
+			recipe := readRecipe(t, operating, "Changing a cluster-wide setting")
+			s.underLoad(func() {
+				for _, h := range s.hosts {
+					h.follow(recipe)
+					require.Equal(t, dialled, visitAll(0))
+				}
+				s.startRouters() // All run, so this only waits until they are up.
+			})
+
+			reloadAll("policy: stay, persistence: 5m")
+			require.Equal(t, dialled, visitAll(0))
+			s.awaitBindings(clients + 1) // All clients are known, so the dry run need not last for 5m.
+			s.underLoad(func() { reloadAll("policy: rr, persistence: 5m") })
+			s.awaitChoice("web")
+			for further := range s.hosts {
+				require.Equal(t, dialled, visitAll(further))
+			}
+			s.exchangeOnAll()
 		})
 	}
 }
