@@ -14,7 +14,8 @@ import (
 )
 
 // A BPF file system has no plain files, so the checkpoint is an array that no program uses. Its entries, joined,
-// hold the checkpoint's length in network byte order, the checkpoint, and padding.
+// hold the checkpoint's length in network byte order, the checkpoint, and padding. Other releases read it, so this
+// layout must not change.
 const (
 	pinnedCheckpoint = "checkpoint"
 	nextCheckpoint   = "next-checkpoint"

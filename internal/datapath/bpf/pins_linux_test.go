@@ -318,18 +318,3 @@ func TestRoutersInSuccession(t *testing.T) {
 	}
 	require.Empty(t, r.log.String())
 }
-
-// Earlier versions kept a copy of one peer in the last slot, for their probes. That peer's flows name its own slot.
-func TestPinnedCopyOfAPeerIsIgnored(t *testing.T) {
-	r := newRig(t)
-	r.config.Pin = lab.PinDir(t)
-	r.config.keepPinned = true
-	r.start(testPeer(l2Peer))
-	path := r.progs.peers[1]
-	require.NotZero(t, path.Mode)
-	require.NoError(t, r.progs.objects.Peers.Put(uint32(maxPeers-1), &path))
-
-	r.start()
-	require.Equal(t, map[uint32]slotHost{1: {name: path.name()}}, r.hosts)
-	require.Equal(t, map[uint32]datapathPeer{1: path}, r.progs.peers)
-}

@@ -15,7 +15,8 @@ import (
 )
 
 // Before Linux 6.6 programs are attached as filters to an interface's clsact qdisc. They
-// outlive this process.
+// outlive this process. A router of another release must replace the same filters, so their names and their priority
+// must not change.
 
 const (
 	// filterPrefix begins the names of attached programs.
