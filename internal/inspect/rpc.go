@@ -19,7 +19,8 @@ import (
 )
 
 // A procedure is a question that each host answers about itself. Q is the request, and A the response. This host is
-// asked by a function call, and other hosts over the cluster's control channel.
+// asked by a function call, and other hosts over the cluster's control channel. They may be of another release, so
+// the path must not change, nor a name in the JSON of Q or A.
 type procedure[Q, A any] struct {
 	path    string
 	respond func(*run, context.Context, Q) (A, error)

@@ -46,6 +46,7 @@ const (
 // ErrRefused says that the called host does not have the caller's key.
 var ErrRefused = errors.New("the host there has refused this one's key: are the cluster's keys or names different?")
 
+// prove returns the response to a challenge. Hosts of other releases check it, so its computation must not change.
 func prove(secret, challenge []byte) []byte {
 	mac := hmac.New(sha256.New, secret)
 	mac.Write([]byte("carom key gate"))

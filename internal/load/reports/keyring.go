@@ -53,7 +53,7 @@ func NewKeyring(keys ...string) (*Keyring, error) {
 
 // Derive returns a secret of 32 bytes for another purpose from each key, in the keys'
 // order, by HKDF-SHA256 (RFC 5869). Such a secret does not reveal the key. Give each
-// purpose its own name.
+// purpose its own name. Hosts of different releases must derive the same secrets, so a name must not change.
 func (k *Keyring) Derive(purpose string) (derived [][]byte) {
 	for _, secret := range k.secrets {
 		d, err := hkdf.Key(sha256.New, secret, nil, purpose, sha256.Size)

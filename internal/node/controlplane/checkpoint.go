@@ -15,7 +15,7 @@ import (
 
 // A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
 // hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
-// That router may be of a later release, so the names in JSON must not change.
+// That router may be of another release, so the names in JSON must not change. These include the fields of dpr.Service.
 type checkpoint struct {
 	Cluster string           `json:"cluster"`
 	Written time.Time        `json:"written"`

@@ -21,7 +21,8 @@ import (
 	"github.com/carom-dpr/carom/internal/util/callback"
 )
 
-// The paths of the node's own RPCs on the control channel. Other packages define their own.
+// The paths of the node's own RPCs on the control channel. Other packages define their own. A peer may be of another
+// release, so no path may change, nor a name in the JSON of a request or a response.
 const (
 	pathRun      = "/incarnation" // which incarnation is your router, and is it pinned?
 	pathHoldings = "/holdings"    // which objects do you hold?

@@ -134,6 +134,7 @@ func (sp *Spec) OwnReport() reports.Self {
 
 // HashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it
 // comes from the cluster's name: with a seed from the key, a key change would move the clients of consistent policies.
+// Hosts of different releases must derive the same seed, so the derivation must not change.
 func (sp *Spec) HashSeed() [16]byte {
 	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + sp.Cluster))
 	return [16]byte(sum[:16])

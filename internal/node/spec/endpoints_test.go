@@ -107,3 +107,10 @@ func TestReportsAreForOthers(t *testing.T) {
 		require.Equal(t, want, fmt.Sprint(sp.ReportTargets(new(resolve.Cache))))
 	}
 }
+
+// With another seed, consistent policies would move their clients in an upgrade.
+func TestHashSeedDoesNotChange(t *testing.T) {
+	var sp Spec
+	sp.Cluster = "blue"
+	require.Equal(t, "f5d5aed4000cae58f190fad3baaccf3a", fmt.Sprintf("%x", sp.HashSeed()))
+}
