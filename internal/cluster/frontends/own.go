@@ -91,6 +91,16 @@ func (c *Config) Offered(yield func(*dpr.Service) bool) {
 	}
 }
 
+// Ports returns the first and the last port of each range at which a service is offered.
+func (c *Config) Ports(service string) (ranges [][2]uint16) {
+	for i := range c.Services {
+		if s := &c.Services[i]; s.Name == service && !s.Removed {
+			ranges = append(ranges, [2]uint16{s.Port, max(s.Port, s.PortEnd)})
+		}
+	}
+	return ranges
+}
+
 // Offers reports whether a service that is not removed has the address.
 func (c *Config) Offers(a netip.Addr) bool {
 	return slices.ContainsFunc(c.Services, func(s dpr.Service) bool { return !s.Removed && slices.Contains(s.Addrs, a) })

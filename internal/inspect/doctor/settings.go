@@ -69,7 +69,7 @@ func (h *Host) hasOtherPorts(theirs *Description) bool {
 		differs := func(s status.CommonSetting) bool {
 			return s.Service == own.Service && s.Key == own.Key && s.Value != own.Value
 		}
-		directsPackets := slices.Contains([]string{"port", "protocol", "tunnel_port"}, own.Key)
+		directsPackets := slices.Contains([]string{"protocol", "tunnel_port"}, own.Key)
 		if directsPackets && slices.ContainsFunc(theirs.Settings, differs) {
 			return true
 		}
