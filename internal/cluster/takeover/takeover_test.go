@@ -131,15 +131,15 @@ func TestMoveAddrIsRetried(t *testing.T) {
 			ended = true
 			return ctx.Err()
 		}
-		m.move(t.Context(), []netip.Addr{peerAddr})
+		m.updateMoves(t.Context(), new(frontends.Own), []netip.Addr{peerAddr}, nil)
 		<-time.After(2*moveRetryInterval + time.Second)
 		synctest.Wait()
 		require.Equal(t, 3, calls)
 		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
 		require.False(t, ended)
-		m.move(t.Context(), []netip.Addr{peerAddr})
+		m.updateMoves(t.Context(), new(frontends.Own), []netip.Addr{peerAddr}, nil)
 		require.False(t, ended, "it is still to be here")
-		m.move(t.Context(), nil)
+		m.updateMoves(t.Context(), new(frontends.Own), nil, nil)
 		m.moves.Wait()
 		require.True(t, ended)
 		require.Equal(t, 3, calls)
