@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/cluster/persist"
@@ -219,7 +220,7 @@ func (c *components) init(mux *http.ServeMux) (err error) {
 	if err := c.table.SetSelf(reports.Self{Cluster: c.firstSpec.Cluster, ID: c.firstSpec.ID, Incarnation: c.incarnation}); err != nil {
 		return err
 	}
-	c.transport, err = platform.OpenTransport(c.firstSpec, c.owner.PeerNames, c.table, reportSocket{c.parts.Reports, c.state})
+	c.transport, err = platform.OpenTransport(c.firstSpec, c.owner.PeerNames, c.listKnownHosts, c.table, reportSocket{c.parts.Reports, c.state})
 	return err
 }
 
@@ -245,4 +246,15 @@ func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, erro
 		return 0, syscall.EADDRNOTAVAIL
 	}
 	return s.PacketConn.WriteToUDPAddrPort(b, to)
+}
+
+// listKnownHosts returns the addresses of the peers that are not retired, including those of the checkpoint. Gossip looks
+// for them, since a restarted router would otherwise know only its seeds, and may be the only seed that runs.
+func (c *components) listKnownHosts() (addrs []netip.Addr) {
+	for _, r := range c.state.Load().cluster.Records(time.Now()) {
+		if r.State != cluster.Left {
+			addrs = append(addrs, r.Node.Addr())
+		}
+	}
+	return addrs
 }

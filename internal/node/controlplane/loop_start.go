@@ -1,8 +1,6 @@
 package controlplane
 
 import (
-	"net/netip"
-
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 )
@@ -22,7 +20,6 @@ func (l *loop) prepare() error {
 	// of the peers and the takeovers that the previous router has left.
 	inherited := decodeCheckpoint(l.firstSpec.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.firstSpec.Logger)
 	l.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
-	l.rememberPeers(inherited.Records)
 	l.knowsPeers = len(inherited.Records) > 0 && !inherited.mayLackUDPFlows(first, l.parts.DatapathKind)
 	summary := l.pickers.Inherit(first, inherited.Endpoints, l.parts.Datapath.InheritedWait)
 	l.publish(func(st *loopState) { st.Summary = summary })
@@ -40,18 +37,4 @@ func (l *loop) prepare() error {
 		l.updatePickers()
 	}
 	return nil
-}
-
-// rememberPeers tells gossip where the last router's peers are, unless they are dead or have left. Gossip would otherwise
-// know only its seeds, and this host may be the only one of them that still runs.
-func (l *loop) rememberPeers(records []cluster.Record) {
-	gossip, isGossip := l.transport.(interface{ Remember(netip.Addr) }) // this package must not link gossip
-	if !isGossip {
-		return
-	}
-	for _, r := range records {
-		if r.State < cluster.Dead {
-			gossip.Remember(r.Node.Addr())
-		}
-	}
 }

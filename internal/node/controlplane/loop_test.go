@@ -424,22 +424,23 @@ func TestRouterOfAnotherClusterInheritsNothing(t *testing.T) {
 	}
 }
 
-// A rememberingTransport stands for gossip.
-type rememberingTransport struct {
-	noReports
-	remembered []netip.Addr
-}
-
-func (r *rememberingTransport) Remember(host netip.Addr) { r.remembered = append(r.remembered, host) }
-
-func TestGossipLearnsTheLastRoutersPeers(t *testing.T) {
+func TestTransportKnowsTheLastRoutersPeersUntilTheyAreForgotten(t *testing.T) {
 	withFixture(t, nil, func(t *testing.T, s *fixture) {
-		s.stop()
-		gossip := &rememberingTransport{noReports: noReports{Broadcaster: new(reports.Broadcaster)}}
-		s.start(t, func(sp *spec.Spec) {
-			sp.Transport = func(reports.TransportConfig) (reports.Transport, error) { return gossip, nil }
-		})
-		require.Equal(t, []netip.Addr{peerAddr}, gossip.remembered)
+		var knownHosts func() []netip.Addr
+		s.with(switchOff)
+		for range 3 {
+			s.stop()
+			s.start(t, func(sp *spec.Spec) {
+				sp.Transport = func(host reports.TransportConfig) (reports.Transport, error) {
+					knownHosts = host.KnownHosts
+					return &noReports{Broadcaster: new(reports.Broadcaster)}, nil
+				}
+			})
+			require.Equal(t, []netip.Addr{peerAddr}, knownHosts())
+			s.after(time.Minute) // The peer is declared dead.
+		}
+		require.NoError(t, s.n.Forget("b"))
+		require.Empty(t, knownHosts())
 	})
 }
 
