@@ -63,7 +63,8 @@ func TestFullReportGoesWithoutPorts(t *testing.T) {
 func TestEncodingOfPorts(t *testing.T) {
 	ranges := [][2]uint16{{53, 53}, {443, 443}, {8000, 8010}}
 	encoded := []byte{3, 0x6a, 0x8c, 0x06, 0x8b, 0x76, 10}
-	require.Equal(t, encoded, appendRanges(nil, ranges))
+	sent := Report{Services: []ServiceReport{{Ports: ranges}}}
+	require.Equal(t, append([]byte{19, 7}, encoded...), sent.appendPorts(nil, MaxReportLen))
 
 	r := Report{Services: make([]ServiceReport, 1)}
 	require.True(t, r.parsePorts(encoded))
