@@ -92,7 +92,7 @@ func TestACallLastsAsLongAsTheRouterLives(t *testing.T) {
 			began := time.Now()
 			c := &Client{http: &http.Client{Transport: slowRouter{pause: pause, freezesAt: began.Add(tt.freeze)}}}
 			if tt.timeout > 0 {
-				c.deadline = began.Add(tt.timeout)
+				c.Deadline = began.Add(tt.timeout)
 			}
 			err := tt.call(ctx, c)
 			require.InDelta(t, tt.takes, time.Since(began), float64(pingInterval), name)
