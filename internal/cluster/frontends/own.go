@@ -142,9 +142,15 @@ func (o *Own) AsReported(addrs []netip.Addr) []netip.Addr {
 // IsUnicast reports whether an address is a unicast address that is usable without a zone. Loopback addresses pass.
 func IsUnicast(a netip.Addr) bool {
 	a = a.Unmap()
-	isLinkLocal := a.Is6() && a.IsLinkLocalUnicast() // unusable without a zone
-	return a.IsValid() && a.Zone() == "" && !a.IsUnspecified() && !a.IsMulticast() && !isLinkLocal
+	return a.IsValid() && a.Zone() == "" && !a.IsUnspecified() && !a.IsMulticast() && !IsLinkLocal(a)
 }
+
+// IsLinkLocal reports whether an address is an IPv6 link-local address. It is unusable without a zone, which means
+// nothing to other hosts.
+func IsLinkLocal(a netip.Addr) bool { return a.Unmap().Is6() && a.IsLinkLocalUnicast() }
+
+// LinkLocalAdvice follows an address for which [IsLinkLocal] holds in an error.
+const LinkLocalAdvice = "is link-local: give an address that is valid beyond one link, such as a global or a unique local one"
 
 // sortUnique sorts the addresses and removes duplicates.
 func sortUnique(list []netip.Addr) []netip.Addr {

@@ -9,6 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 )
@@ -70,12 +71,15 @@ func (s *Settings) readAddrs(f *section, index int) (list []netip.Addr) {
 // parseAddrs returns an address, or this host's addresses on an interface or in a network: one of each family.
 func (s *Settings) parseAddrs(text string) ([]netip.Addr, error) {
 	const give = "give an IPv4 or IPv6 address, an interface or a network, such as 192.0.2.1, eth0 or 192.0.2.0/24"
-	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
-		return []netip.Addr{a.Unmap()}, nil
+	if a, err := netip.ParseAddr(text); err == nil {
+		return []netip.Addr{a.Unmap()}, nil // The node says why it cannot use an address.
 	}
 	looksLikeAddr := strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == ""
-	if _, err := netip.ParsePrefix(text); err != nil && looksLikeAddr {
+	switch p, err := netip.ParsePrefix(text); {
+	case err != nil && looksLikeAddr:
 		return nil, errors.New(give)
+	case frontends.IsLinkLocal(p.Addr()):
+		return nil, errors.New("the network " + frontends.LinkLocalAdvice)
 	}
 	addrs, err := network.FindAddrs(text)
 	if err != nil {
