@@ -15,6 +15,11 @@ type Model interface {
 	Forecast(at time.Time) (mean, deviation float64)
 }
 
+// A rescaler is a Model that can multiply all of its past samples by a factor.
+type rescaler interface {
+	rescale(factor float64)
+}
+
 // lastValue is the default model: it predicts the last sample. It suits uses that do not fluctuate, such as memory.
 type lastValue struct {
 	x       float64
@@ -62,6 +67,11 @@ func (m *EWMA) Observe(x float64, at time.Time) {
 	m.mean += (1 - keep) * d
 	m.variance = keep * (m.variance + (1-keep)*d*d)
 	m.last = at
+}
+
+func (m *EWMA) rescale(factor float64) {
+	m.mean *= factor
+	m.variance *= factor * factor
 }
 
 // decayWeight returns the weight that a sample still has after d.
@@ -130,6 +140,13 @@ func (m *AR1) Observe(x float64, at time.Time) {
 	m.x = x
 	m.last = at
 	m.samples++
+}
+
+func (m *AR1) rescale(factor float64) {
+	m.x *= factor
+	m.mean *= factor
+	m.variance *= factor * factor
+	m.covariance *= factor * factor
 }
 
 // correlation returns the correlation of successive samples.
