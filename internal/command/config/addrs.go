@@ -7,11 +7,10 @@ import (
 	"slices"
 	"strings"
 
-	"go.yaml.in/yaml/v3"
-
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/resolve"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be
@@ -52,18 +51,16 @@ func (s *Settings) readAddr(top *section) {
 
 // readAddrs reads the addresses of the service at an index.
 func (s *Settings) readAddrs(f *section, index int) (list []netip.Addr) {
-	f.list("addrs", func(n *yaml.Node, path string) {
-		f.doc.scalar(n, path, func(text string) error {
-			addrs, err := s.parseAddrs(text)
-			for _, a := range addrs {
-				if slices.Contains(list, a) {
-					return fmt.Errorf("%v appears twice: remove one", a)
-				}
-				f.doc.origins[fmt.Sprintf("services[%d].addrs[%d]", index, len(list))] = path
-				list = append(list, a)
+	f.values("addrs", func(text, path string) error {
+		addrs, err := s.parseAddrs(text)
+		for _, a := range addrs {
+			if slices.Contains(list, a) {
+				return fmt.Errorf("%v appears twice: remove one", a)
 			}
-			return err
-		})
+			f.doc.origins[fmt.Sprintf("services[%d].addrs[%d]", index, len(list))] = path
+			list = append(list, a)
+		}
+		return err
 	})
 	return list
 }
@@ -80,6 +77,10 @@ func (s *Settings) parseAddrs(text string) ([]netip.Addr, error) {
 		return nil, errors.New(give)
 	case frontends.IsLinkLocal(p.Addr()):
 		return nil, errors.New("the network " + frontends.LinkLocalAdvice)
+	case err == nil:
+		if err := setting.CheckPrefixLength(p); err != nil {
+			return nil, err
+		}
 	}
 	addrs, err := network.FindAddrs(text)
 	if err != nil {

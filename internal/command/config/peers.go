@@ -34,7 +34,7 @@ func (s *Settings) ClusterWide() map[string]string {
 // through which this one finds the others.
 func (s *Settings) readPeers(top *section) {
 	transport := transportBroadcast
-	top.scalar("transport", func(text string) error {
+	top.word("transport", func(text string) error {
 		if text != transportBroadcast && text != transportGossip {
 			return errors.New("give broadcast or gossip")
 		}

@@ -27,6 +27,17 @@ func checkProgram(path string) error {
 	return err
 }
 
+// checkProgramAlone is checkProgram for a field that takes no arguments. A path may have spaces, so the text counts as
+// a command line only if there is no such program. The advice then says where the arguments belong.
+func checkProgramAlone(path, advice string) error {
+	err := checkProgram(path)
+	isCommandLine := len(strings.Fields(path)) > 1 || shellSyntax.MatchString(path)
+	if errors.Is(err, fs.ErrNotExist) && isCommandLine {
+		return errors.New("no shell reads this, so all of it is taken for a program's path, and there is no such file: " + advice)
+	}
+	return err
+}
+
 // addProgram records a program that the router is to run.
 func (d *document) addProgram(key, file string) {
 	d.programs = append(d.programs, file)
