@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -79,7 +80,15 @@ func TestProgress(t *testing.T) {
 func TestBadFiles(t *testing.T) {
 	tests := []struct{ name, text, want string }{
 		{"empty", "", "15 days"},
-		{"one column", "time\n1\n2\n", "line 2"},
+		{"one column", "time\n1\n2\n", "line 1: there is no comma"},
+		{"a column for the host", "time,host,load\n2024-01-01,1,7\n", "line 1: there are 3 columns"},
+		{"thousands", "time,load\n\n2024-01-01,2,200\n", "line 3: there are 3 columns"},
+		{"quoted thousands", "2024-01-01,\"2,200\"\n", `line 1: value "2,200"`},
+		{"a bad first time", "01/02/2024,1\n2024-01-03,1\n", `line 1: time "01/02/2024"`},
+		{"infinite", "2024-01-01,1\n2024-01-02,+Inf\n", "line 2: value +Inf"},
+		{"huge", "2024-01-01,1e300\n", "line 1: value 1e+300"},
+		{"a mistyped year", "2024-01-01,1\n2042-01-02,1\n2024-01-03,1\n", "line 3 and line 2"},
+		{"UTF-16", "\xff\xfet\x00,\x00v\x00\n\x002\x00,\x001\x00", "line 1: this is not UTF-8"},
 		{"no time", "time,value\nyesterday,1\n", `"yesterday"`},
 		{"no number", "time,value\n2024-01-01,many\n", `"many"`},
 		{"no load", "2024-01-01,1\n2024-01-02,NaN\n2024-01-03,1\n2024-01-04,1\n2024-01-31,1\n", "value NaN"},
@@ -92,6 +101,22 @@ func TestBadFiles(t *testing.T) {
 			require.NoError(t, os.WriteFile(file, []byte(tt.text), 0o600))
 			require.ErrorContains(t, run(t.Context(), file, "", true, new(strings.Builder)), tt.want)
 		})
+	}
+}
+
+func TestFormsOfOneFile(t *testing.T) {
+	for name, text := range map[string]string{
+		"plain":           "2024-01-01,1.5\n2024-01-02,2\n",
+		"header":          "time,5xx\n2024-01-01,1.5\n2024-01-02,2\n",
+		"byte order mark": "\ufeff\"2024-01-01\",1.5\r\n2024-01-02,2",
+		"spaces":          " 2024-01-01 , 1.5 \n2024-01-02, 2\n",
+		"empty rows":      ",\ntime,load\n2024-01-01,1.5\n \n2024-01-02,2\n,\n",
+	} {
+		seen, err := readObservations([]byte(text))
+		require.NoError(t, err, name)
+		require.Len(t, seen, 2, name)
+		require.Equal(t, "2024-01-01", seen[0].at.Format(time.DateOnly), name)
+		require.Equal(t, 1.5, seen[0].value, name)
 	}
 }
 
