@@ -202,3 +202,25 @@ func FuzzFrame(f *testing.F) {
 		require.Regexp(t, `^[ -~\n]*$`, out.String())
 	})
 }
+
+// A file may end only between two frames. Otherwise the error names the frame.
+func TestACutFileIsAnError(t *testing.T) {
+	packets := uploads()[:2]
+	for name, record := range map[string]func(packets [][]byte) []byte{
+		"pcap":   func(packets [][]byte) []byte { return recording{}.record(t, packets...) },
+		"pcapng": func(packets [][]byte) []byte { return recordTwoInterfaces(t, packets) },
+	} {
+		whole := record(packets)
+		path := filepath.Join(t.TempDir(), name)
+		for n := len(record(packets[:1])); n <= len(whole); n++ {
+			require.NoError(t, os.WriteFile(path, whole[:n], 0o600))
+			var errs strings.Builder
+			status := run([]string{"-service", "tls=tcp:443@198.51.100.1", path}, io.Discard, &errs)
+			if n == len(record(packets[:1])) || n == len(whole) {
+				require.Zero(t, status, errs.String())
+			} else {
+				require.Contains(t, errs.String(), "frame 2: "+errCutOff.Error(), "%s, %d of %d bytes", name, n, len(whole))
+			}
+		}
+	}
+}

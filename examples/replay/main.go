@@ -32,11 +32,14 @@ import (
 	"fmt"
 	"io"
 	"os"
+
+	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
 func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
 func run(args []string, stdout, stderr io.Writer) int {
+	stderr = quote.Writer(stderr)
 	if len(args) == 0 {
 		return runSample(stdout, stderr)
 	}
