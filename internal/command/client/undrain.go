@@ -46,7 +46,7 @@ that. Otherwise it fails with the reason, and the host stays drained.`,
 		if err != nil {
 			return err
 		}
-		out := sanitizer{cmd.OutOrStdout()}
+		out := cmd.OutOrStdout()
 		if unchecked := t.listWithoutCheck(h); *wait && len(unchecked) > 0 {
 			fmt.Fprintf(out, "For %s, carom has checked only for a listener. With a check, such as \"check: http /healthz\", "+
 				"a broken release would stay drained.\n", strings.Join(unchecked, " and "))
