@@ -18,7 +18,7 @@ const (
 
 // share serves the page in a folder, until the server is closed.
 func (p page) share(dir string) (*http.Server, error) {
-	if err := os.WriteFile(filepath.Join(dir, pageSecret), []byte(p.secret), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, pageSecret), []byte(p.fragment), 0o600); err != nil {
 		return nil, err
 	}
 	ln, err := net.Listen("unix", filepath.Join(dir, pageSocket))
@@ -32,7 +32,7 @@ func (p page) share(dir string) (*http.Server, error) {
 
 // page returns the page that the first router shares.
 func (c *kernelCluster) page() (page, error) {
-	secret, err := os.ReadFile(filepath.Join(c.pageDir, pageSecret))
+	fragment, err := os.ReadFile(filepath.Join(c.pageDir, pageSecret))
 	if err != nil {
 		return page{}, err
 	}
@@ -48,5 +48,5 @@ func (c *kernelCluster) page() (page, error) {
 			},
 		},
 	}
-	return page{handler: proxy, secret: string(secret)}, nil
+	return page{handler: proxy, fragment: string(fragment)}, nil
 }

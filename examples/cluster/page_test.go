@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// With -page the load outlasts -requests, and the page shows all hosts. Only the secret opens the rest of it.
+// With -page the load outlasts -requests, and the page shows all hosts. Only the secret opens it.
 func TestPageShowsEndlessLoad(t *testing.T) {
 	for _, load := range []string{"-concurrency=0", "-concurrency=2"} {
 		t.Run(load, func(t *testing.T) {
@@ -34,8 +35,9 @@ func TestPageShowsEndlessLoad(t *testing.T) {
 
 				p, err := c.page()
 				require.NoError(t, err)
-				require.Contains(t, get(p, "/api/cluster", p.secret).Body.String(), `"h2"`)
-				require.Equal(t, http.StatusOK, get(p, "/api/flows", p.secret).Code)
+				secret := strings.TrimPrefix(p.fragment, "#key=")
+				require.Contains(t, get(p, "/api/cluster", secret).Body.String(), `"h2"`)
+				require.Equal(t, http.StatusOK, get(p, "/api/flows", secret).Code)
 				require.Equal(t, http.StatusUnauthorized, get(p, "/api/flows", "guessed").Code)
 
 				interrupt()

@@ -23,10 +23,10 @@ func (r *run) statusWithGateway(ctx context.Context) status.Status {
 	if s.Survivor == "" {
 		return s
 	}
-	// This host may be answering a peer, which waits for rpcTimeout. Sharing the call limits the pings to one a second.
+	// This host may be answering a peer, which waits for rpcTimeout.
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout-time.Second)
 	defer cancel()
-	if answers, err := gatewayRPC.callShared(ctx, r, s.Survivor); !answers {
+	if answers, err := gatewayRPC.call(ctx, r, s.Survivor, struct{}{}); !answers {
 		s.NoStandby = status.GatewayObstacle(s.Survivor, err)
 	}
 	return s

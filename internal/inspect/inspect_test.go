@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
@@ -112,12 +113,14 @@ func (brokenRouter) Members() []reports.Member {
 	return []reports.Member{{ID: "b", State: reports.Up, Node: netip.MustParseAddrPort("192.0.2.2:6080")}}
 }
 
-// A panic ends neither the program nor the inspector. Visitors see that it has happened, but not its stack.
+// A panic ends neither the program nor the inspector. Its stack is kept apart from the text of the event.
 func TestPanicsAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := New("a", slog.New(slog.DiscardHandler), func() (Source, error) { return brokenRouter{}, nil })
 		for _, h := range []http.Handler{in.SocketHandler(), in.WebHandler(http.NotFoundHandler(), http.NotFoundHandler(), nil)} {
-			h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "http://localhost/api/history", nil))
+			req := httptest.NewRequest("GET", "http://localhost/api/history", nil)
+			req.Header.Set(secretHeader, in.secret)
+			h.ServeHTTP(httptest.NewRecorder(), req)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), panicPause+time.Second)
 		defer cancel()
@@ -154,15 +157,15 @@ func TestVisitorsRequestsAreBounded(t *testing.T) {
 		}
 		synctest.Wait()
 		assert.EqualValues(t, 2*MaxConns, running.Load())
-		assert.Equal(t, http.StatusTooManyRequests, get("/api/events", "").Code)
-		assert.Equal(t, http.StatusOK, get("/api/events", "Bearer "+in.Secret()).Code)
+		assert.Equal(t, http.StatusTooManyRequests, get("/", "").Code)
+		assert.Equal(t, http.StatusOK, get("/api/events", "Bearer "+in.secret).Code)
 		assert.Contains(t, get("/healthz", "").Body.String(), "no privileges")
 
 		close(release)
 		synctest.Wait()
-		require.Equal(t, http.StatusOK, get("/api/events", "").Code)
+		require.Equal(t, http.StatusOK, get("/", "").Code)
 
-		for _, path := range []string{"/api/events", "/healthz"} {
+		for _, path := range []string{"/metrics", "/healthz"} {
 			bloated := httptest.NewRequest("GET", "http://localhost"+path, nil)
 			for i := range 101 {
 				bloated.Header.Set(fmt.Sprint("X-", i), "x")
@@ -172,4 +175,10 @@ func TestVisitorsRequestsAreBounded(t *testing.T) {
 			require.Equal(t, http.StatusRequestHeaderFieldsTooLarge, w.Code, path)
 		}
 	})
+}
+
+func TestAdviceBeforeKeepQuotesNames(t *testing.T) {
+	s := status.Status{ID: "a;b", Services: map[string]status.ServiceState{"my shop": {BoundClients: 1}, "web": {BoundClients: 1}}}
+	keep := DrainRequest{Drain: status.Drain{NoNewFlows: true, NoRedirects: true}}
+	require.ErrorContains(t, keep.checkBoundClients(&s), `"carom drain 'a;b' --service 'my shop' --service web --wait"`)
 }

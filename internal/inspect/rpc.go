@@ -53,50 +53,8 @@ func (q procedure[Q, A]) call(ctx context.Context, r *run, host string, request 
 	if host == r.id {
 		return q.respond(r, ctx, request)
 	}
-	if isAnonymous(ctx) {
-		return q.callShared(ctx, r, host)
-	}
 	err = r.source.Call(ctx, host, q.path, request, &a)
 	return a, explainCallError(host, err)
-}
-
-// anonymousKey marks the context of a request that has come without the secret.
-type anonymousKey struct{}
-
-func isAnonymous(ctx context.Context) bool { return ctx.Value(anonymousKey{}) != nil }
-
-// sharedFor is how long the result of a call serves anonymous requests.
-const sharedFor = time.Second
-
-// A sharedCall is a call that is under way, or has ended less than sharedFor ago.
-type sharedCall[A any] struct {
-	done chan struct{}
-	rpcResult[A]
-}
-
-// callShared calls a peer for anonymous clients. They all share one call, so the peer gets one call a second however
-// many they are. The call sends the zero request, and no client can cancel it. Callers must not modify the result.
-func (q procedure[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, err error) {
-	key := [2]string{host, q.path}
-	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
-	c := found.(*sharedCall[A])
-	if !isKnown {
-		new(panics.Group).Go(context.Background(), func() {
-			ctx, cancel := context.WithTimeout(context.Background(), rpcTimeout)
-			defer cancel()
-			c.err = errPanic // stays only if the call panics
-			var zeroRequest Q
-			r.survive(ctx, func(ctx context.Context) { c.response, c.err = q.call(ctx, r, host, zeroRequest) })
-			close(c.done)
-			time.AfterFunc(sharedFor, func() { r.sharedCalls.Delete(key) })
-		})
-	}
-	select {
-	case <-c.done:
-		return c.response, c.err
-	case <-ctx.Done():
-		return a, explainCallError(host, ctx.Err())
-	}
 }
 
 // explainCallError returns an error that says what to do if a host has not responded.

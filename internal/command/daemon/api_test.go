@@ -3,6 +3,7 @@ package daemon
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -20,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/node/door"
 )
 
 func TestDoctorOfUnknownBackup(t *testing.T) {
@@ -82,7 +84,6 @@ func TestOldPeer(t *testing.T) {
 		view := s.cluster()
 		require.Equal(t, 3, view.Hosts[1].Services["web"].Connections)
 		require.Contains(t, view.Hosts[1].Error, "its version of carom does not support this: upgrade it")
-		require.Empty(t, view.WhyNot)
 	})
 }
 
@@ -105,13 +106,11 @@ func TestOutputNeedsTheSecret(t *testing.T) {
 	}, time.Minute, 50*time.Millisecond)
 	_, out = r.request("GET", "/healthz")
 	require.NotContains(t, out, "exit status")
-	for _, path := range []string{"/api/events", "/api/cluster", "/api/hosts/a", "/api/history", "/healthz", "/metrics"} {
+	for _, path := range []string{"/healthz", "/metrics"} {
 		code, body := r.request("GET", path)
 		require.Equal(t, http.StatusOK, code, path)
 		require.NotContains(t, body, "EXAMPLE", path)
 	}
-	_, body := r.request("GET", "/api/events")
-	require.Contains(t, body, "exit status 1")
 }
 
 func TestReloadTriesAChangedCheckAtOnce(t *testing.T) {
@@ -132,6 +131,7 @@ func TestHostHeader(t *testing.T) {
 	ask := func(host, path string) int {
 		w, req := httptest.NewRecorder(), httptest.NewRequest("GET", path, nil)
 		req.Host = host
+		req.Header.Set("Authorization", "Bearer "+secretOf(t, r.node))
 		r.httpHandler().ServeHTTP(w, req)
 		return w.Code
 	}
@@ -155,30 +155,87 @@ func TestSecret(t *testing.T) {
 	link, secret, ok := strings.Cut(strings.TrimSpace(out), "#key=")
 	require.True(t, ok)
 	require.Equal(t, r.url+"/", link)
-	for path, want := range map[string]int{"/api/cluster": http.StatusOK, "/api/flows": http.StatusForbidden} {
-		code, _ := r.requestWith("GET", path, "Basic "+secret) // as behind a program's own login
-		require.Equal(t, want, code, path)
+	refusals := map[string]int{
+		"": http.StatusForbidden, "Bearer ": http.StatusForbidden, "Basic " + secret: http.StatusForbidden, "Bearer x": http.StatusUnauthorized,
 	}
-	for _, given := range []string{"Bearer ", "Bearer x"} {
-		code, body := r.requestWith("GET", "/api/cluster", given)
-		require.Equal(t, http.StatusUnauthorized, code)
-		require.Contains(t, body, "carom page")
-	}
-	for given, want := range map[string]bool{"": false, "Bearer " + secret: true} {
-		code, body := r.requestWith("GET", "/api/cluster", given)
-		require.Equal(t, http.StatusOK, code)
-		var v inspect.Cluster
-		require.NoError(t, json.Unmarshal([]byte(body), &v))
-		require.Equal(t, want, v.Changeable, given)
-		require.NotContains(t, body, "null")
-
-		for _, request := range []string{
-			"GET /api/flows", "GET /api/explain", "GET /api/doctor", "POST /api/hosts/a/drain", "POST /api/hosts/a/undrain", "POST /api/hosts/a/forget",
-		} {
-			method, path, _ := strings.Cut(request, " ")
-			code, _ = r.requestWith(method, path, given)
-			require.Equal(t, want, code != http.StatusForbidden, "%s: %d", request, code)
+	for _, request := range []string{
+		"GET /api/self", "GET /api/cluster", "GET /api/history", "GET /api/events", "GET /api/hosts/a", "GET /api/flows", "GET /api/explain",
+		"GET /api/doctor", "POST /api/hosts/a/drain", "POST /api/hosts/a/undrain", "POST /api/hosts/a/forget", "GET //api/cluster", "GET /%61pi/cluster",
+	} {
+		method, path, _ := strings.Cut(request, " ")
+		for given, want := range refusals {
+			code, body := r.requestWith(method, path, given)
+			require.Equal(t, want, code, "%s with %q", request, given)
+			require.Contains(t, body, "carom page")
 		}
+		_, body := r.requestWith(method, path, "Bearer "+secret)
+		require.NotContains(t, body, "the secret", request)
+	}
+
+	// Behind a proxy with a login, the page needs a header of its own.
+	w := httptest.NewRecorder()
+	req := httptest.NewRequest("GET", r.url+"/api/cluster", nil)
+	req.SetBasicAuth("operator", "password")
+	req.Header.Set("Carom-Secret", secret)
+	r.httpHandler().ServeHTTP(w, req)
+	require.Equal(t, http.StatusOK, w.Code)
+	require.NoError(t, json.Unmarshal(w.Body.Bytes(), new(inspect.Cluster)))
+	require.NotContains(t, w.Body.String(), "null")
+}
+
+// A request that is not understood changes nothing, at the socket and over HTTP.
+func TestUnclearRequestsAreRefused(t *testing.T) {
+	r := start(t, goodSettings)
+	in := door.Inspector(r.node)
+	post := func(h http.Handler, path, body string) *httptest.ResponseRecorder {
+		w := httptest.NewRecorder()
+		req := httptest.NewRequest("POST", r.url+"/api/"+path, strings.NewReader(body))
+		req.Header.Set("Authorization", "Bearer "+secretOf(t, r.node))
+		h.ServeHTTP(w, req)
+		return w
+	}
+	for _, h := range []http.Handler{in.SocketHandler(), r.httpHandler()} {
+		require.Equal(t, http.StatusOK, post(h, "hosts/a/drain", `{"stop_serving":true,"services":["web"]}`+"\n").Code)
+		for _, tt := range []struct{ path, body, says string }{
+			{"hosts/a/drain", `{"stop_serving":true,"service":"web"}`, `unknown field \"service\"`},
+			{"hosts/a/drain", `{"stop_serving":true,"services":[]}`, "the list of services is empty"},
+			{"hosts/a/drain", `{"stop_serving":true}{"services":["web"]}`, "something follows"},
+			{"hosts/a/drain", `{"stop_serving":true}` + strings.Repeat(" ", 16<<10), "longer than 16 KiB"},
+			{"hosts/a/drain", "", "say what to stop"},
+			{"hosts/a/drain?service=web", `{"stop_serving":true}`, `no parameter \"service\"`},
+			{"hosts/a/undrain", `{"service":"mail"}`, "unknown field"},
+			{"hosts/a/undrain", `{"services":["mail"`, "unexpected EOF"},
+			{"hosts/a/forget", `{"dry_run":true}`, "unknown field"},
+		} {
+			w := post(h, tt.path, tt.body)
+			require.Equal(t, http.StatusBadRequest, w.Code, tt.says)
+			require.Contains(t, w.Body.String(), tt.says)
+			require.Zero(t, in.Status().Drain, tt.says)
+			require.True(t, in.Status().ServiceDrains["web"].NoNewFlows, tt.says)
+		}
+		require.Equal(t, http.StatusOK, post(h, "hosts/a/undrain", "").Code)
+		require.Empty(t, in.Status().ServiceDrains)
+	}
+	require.Equal(t, http.StatusBadRequest, post(in.SocketHandler(), "reload", `{"file":"other.yaml"}`).Code)
+	for query, says := range map[string]string{"services=web": "give one of client, host, limit, service", "host=a&host=b": "repeated"} {
+		code, body := r.requestWith("GET", "/api/flows?"+query, "Bearer "+secretOf(t, r.node))
+		require.Equal(t, http.StatusBadRequest, code)
+		require.Contains(t, body, says)
+	}
+}
+
+func TestForeignTextCannotControlTheTerminal(t *testing.T) {
+	const reply = "FAIL\x1b[2J\u009b2J\rall is well"
+	r := start(t, goodSettings)
+	r.log.Warn(reply, "err", errors.New(reply))
+	r.inspector.SetExtras(inspect.Extras{
+		Reload:   func() (string, error) { return "", errors.New(reply) },
+		Problems: func() []string { return []string{reply} },
+	})
+	for _, args := range []string{"reload", "events", "events --json", "doctor", "doctor --json"} {
+		_, out, errs := r.call(args)
+		require.Contains(t, out+errs, "FAIL", args)
+		require.NotRegexp(t, `[^\n\P{Cc}]`, out+errs, args)
 	}
 }
 
@@ -205,16 +262,13 @@ func TestNotify(t *testing.T) {
 	}
 }
 
-// The reason for a refusal quotes the file, which visitors may not read.
 func TestWhyAReloadFailedNeedsTheSecret(t *testing.T) {
 	r := start(t, goodSettings)
 	r.write(edited(t, "weight: 100", "weight: EXAMPLE"))
 	require.ErrorContains(t, r.reload(), "EXAMPLE")
 	_, body := r.requestWith("GET", "/api/events", "Bearer "+secretOf(t, r.node))
 	require.Contains(t, body, "EXAMPLE")
-	_, body = r.request("GET", "/api/events")
 	require.Contains(t, body, "configuration not changed")
-	require.NotContains(t, body, "EXAMPLE")
 }
 
 func TestLongHeadersAreRefused(t *testing.T) {

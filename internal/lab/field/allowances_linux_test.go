@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"regexp"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -70,7 +71,7 @@ func (s *site) requireCallsWork(restarted *host) {
 	}
 }
 
-// floodPage asks the page for all that needs no secret, with varying parameters, and gives up some requests at once.
+// floodPage asks the page without the secret, with varying parameters, and gives up some requests at once.
 func floodPage(s *site) {
 	h1 := s.host(1)
 	s.awaitRedirect(h1)
@@ -92,12 +93,16 @@ func floodPage(s *site) {
 		}
 		defer response.Body.Close()
 		_, err = io.Copy(io.Discard, response.Body)
-		return err == nil && response.StatusCode == http.StatusOK
+		want := http.StatusOK
+		if strings.HasPrefix(path, "api/") {
+			want = http.StatusForbidden
+		}
+		return err == nil && response.StatusCode == want
 	})
 	defer a.stop()
 	sent, err := strconv.ParseInt(regexp.MustCompile(`packets (\d+)`).FindStringSubmatch(h1.shell("nft list table ip calls"))[1], 10, 64)
 	require.NoError(s.t, err)
-	require.Less(s.t, sent, a.made.Load()/4, "h1 calls h2 for its visitors")
+	require.Less(s.t, sent, a.made.Load()/4, "h1 calls h2 for a stranger")
 	s.requireCallsWork(s.host(2))
 }
 

@@ -1,6 +1,7 @@
 package field
 
 import (
+	"encoding/json"
 	"fmt"
 	"io/fs"
 	"os"
@@ -214,8 +215,8 @@ func testPackagedCommand(t *testing.T, folder string) {
 // readDatapath returns the datapath of the running router.
 func (d *debian) readDatapath() string {
 	d.t.Helper()
-	cluster, err := d.fetchCluster()
-	require.NoError(d.t, err)
+	var cluster inspect.Cluster
+	require.NoError(d.t, json.Unmarshal([]byte(d.do("carom", "status", "--json")), &cluster))
 	own := slices.IndexFunc(cluster.Hosts, func(h inspect.Host) bool { return h.ID != "b" })
 	return cluster.Hosts[own].Datapath
 }
