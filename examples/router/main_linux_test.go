@@ -20,6 +20,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // childVariable makes this test's executable the program.
@@ -94,6 +95,36 @@ func TestThreeHosts(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// Only the dialled host has a firewall. It bans a stranger, whom no peer may serve.
+func TestEntryHostsFirewallApplies(t *testing.T) {
+	l := lab.NewForTest(t)
+	skip.Without(t, "nft")
+	add := func(name string, n int) *lab.Host {
+		h, err := l.AddHost(name, netip.MustParsePrefix(fmt.Sprintf("10.0.0.%d/24", n)), netip.MustParsePrefix(fmt.Sprintf("fd00::%d/64", n)))
+		require.NoError(t, err)
+		return h
+	}
+	client := add("client", 101)
+	stranger := add("stranger", 102)
+	a := add("a", 1)
+	ban := exec.Command("nft", "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
+	<-a.SpawnForTest(t, ban).Ended()
+	require.True(t, ban.ProcessState.Success())
+	start(t, a)
+	start(t, add("b", 2))
+
+	deadline := time.Now().Add(waitLimit)
+	for dial(t, client, a.Addr4()).host != "b" {
+		require.True(t, time.Now().Before(deadline), "nothing is redirected")
+		time.Sleep(100 * time.Millisecond)
+	}
+	for range 10 {
+		dial(t, client, a.Addr4()) // These stay open, so the policy chooses now one host, and now the other.
+		_, err := stranger.DialContext(t.Context(), "tcp", "10.0.0.1:80")
+		require.ErrorIs(t, err, unix.ECONNREFUSED)
 	}
 }
 

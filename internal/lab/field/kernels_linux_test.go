@@ -82,6 +82,40 @@ func TestGuestUserspace(t *testing.T) {
 	}.runAs(t, userspace)
 }
 
+// The entry host's firewall judges, also while many clients come at once. Without the module that this needs, the router
+// starts, redirects nothing, and says why.
+func TestGuestFirewall(t *testing.T) {
+	const ban = "/run/modprobe.d/carom.conf"
+	require.NoError(t, os.MkdirAll(filepath.Dir(ban), 0o755))
+	require.NoError(t, os.WriteFile(ban, []byte("install nfnetlink_log /bin/false\n"), 0o644))
+	usable := datapaths
+	if !skip.HasLinux(6, 1) {
+		usable = []string{userspace}
+	}
+	situation{
+		name: "without-module", hosts: 2, noNAT: true, warns: []string{"cannot ask its firewall"},
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.banStranger("input", "drop")
+		},
+		play: func(s *site) {
+			s.awaitRedirect(s.host(2))
+			require.Zero(s.t, s.countRedirects(s.host(1), 8, s.hold))
+			s.host(1).awaitLine("doctor", "nfnetlink_log")
+
+			require.NoError(t, os.Remove(ban))
+			s.awaitRedirect(s.host(1))
+		},
+	}.runAs(t, usable[0])
+
+	loaded := gateSituation("loaded", func(s *site) { s.banStranger("input", "drop") }, func(s *site) {
+		require.Positive(s.t, s.dialAtOnce(s.host(1), 100))
+	})
+	for _, datapath := range usable {
+		loaded.runAs(t, datapath)
+	}
+}
+
 // On a kernel that refuses the BPF programs, "auto" chooses user space. The log and "carom check" say what BPF needs.
 func TestGuestOldKernel(t *testing.T) {
 	const advice = "BPF needs Linux 6.1 or later"

@@ -1,0 +1,357 @@
+package steer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/pending"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/linux/quick"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A QuestionSender makes a packet arrive at this host's stack with PriorityQuestion. It may use the QuestionTrailer
+// bytes behind the packet. One goroutine at a time calls it.
+type QuestionSender func(p *dpr.Packet)
+
+// QuestionTrailer is the room behind a question, in bytes.
+const QuestionTrailer = 4
+
+// The messages and attributes of the kernel's packet log.
+const (
+	logPacket = unix.NFNL_SUBSYS_ULOG << 8
+	logConfig = unix.NFNL_SUBSYS_ULOG<<8 | 1
+
+	logCommand, logMode, logBatch   = 1, 2, 5 // of logConfig
+	logHeader, logPayload           = 1, 9    // of logPacket
+	logCommandBind, logModeWithData = 1, 2
+)
+
+// A questioner sends the questions of a Gate, and reads the answers. A question has the engine's ticket as its IPv4
+// identification or its IPv6 flow label.
+//
+// The kernel has usually answered when the question has been sent. It answers later if it hands the question to another
+// processor (RPS, ksoftirqd) or to a program (NFQUEUE).
+type questioner struct {
+	send       QuestionSender
+	unanswered chan struct{} // tells readLateAnswers that an answer may yet come
+
+	mu sync.Mutex
+	// log is not in Go's poller, which would wake a thread for each answer. It is nil without nftables, and after closeLog.
+	log       *nlconn.Conn
+	isBound   bool
+	isReady   bool  // the table has been written, and nobody has touched it since
+	err       error // why nothing can be asked
+	admit     func(ticket uint16)
+	postponed []control.FirstPacket // while the table is being written
+	recent    [pending.Capacity]question
+	last      uint16 // the newest ticket
+	refusals  refusals
+	packet    dpr.Packet
+	in        [512]byte
+}
+
+// A question is what an answer is compared with.
+type question struct {
+	ticket uint16 // 0 once it is answered
+	client netip.AddrPort
+	seq    uint32 // of a SYN
+	target target
+}
+
+func newQuestioner(send QuestionSender) *questioner {
+	return &questioner{send: send, unanswered: make(chan struct{}, 1), refusals: refusals{}}
+}
+
+func (q *questioner) openLog() (err error) {
+	if q.log, err = nlconn.Dial(unix.NETLINK_NETFILTER); err == nil {
+		mmsg.EnlargeBuffers(q.log.FD)
+	}
+	return err
+}
+
+func (q *questioner) closeLog() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.log != nil {
+		q.log.Close()
+	}
+	q.log = nil
+	q.isReady = false
+}
+
+// OnAdmission implements control.Firewall.
+func (q *questioner) OnAdmission(admit func(ticket uint16)) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.admit = admit
+}
+
+// pause postpones the questions until resume.
+func (q *questioner) pause() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.isReady = false
+}
+
+// fail leaves all flows unjudged until resume.
+func (q *questioner) fail(why error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.err = why
+	q.postponed = nil
+}
+
+func (q *questioner) failure() error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.err
+}
+
+// resume is called when the table has been written.
+func (q *questioner) resume() error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if err := q.bindLog(); err != nil {
+		return fmt.Errorf("cannot read the packet log's group %d, which no other program may use: %w", gateGroup, err)
+	}
+	q.err = nil
+	q.isReady = true
+	for i := range q.postponed {
+		q.sendQuestion(&q.postponed[i])
+		cadence.Signal(q.unanswered)
+	}
+	q.postponed = nil
+	return nil
+}
+
+// bindLog makes the kernel send each logged packet at once.
+func (q *questioner) bindLog() error {
+	if q.isBound {
+		return nil
+	}
+	const copied = header.IPv6Len + 60 // enough for any TCP header
+	config := message{Kind: logConfig, Body: slices.Concat(
+		big.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, gateGroup),
+		nlconn.Attr(logCommand, []byte{logCommandBind}),
+		nlconn.Attr(logMode, big.AppendUint32(nil, copied), []byte{logModeWithData, 0}),
+		uint32Attr(logBatch, 1),
+	)}
+	err := q.log.Exchange([]message{config}, nlconn.Silent, func(_ int, m message) error { return m.Err() })
+	q.isBound = err == nil
+	return err
+}
+
+func (q *questioner) ask(first *control.FirstPacket) control.Judgement {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.err != nil {
+		return control.Unjudged
+	}
+	if !q.isReady {
+		q.postpone(*first)
+		return control.Pending
+	}
+	q.sendQuestion(first)
+	if q.readAnswers(first.Ticket) {
+		return control.Admitted
+	}
+	cadence.Signal(q.unanswered)
+	return control.Pending
+}
+
+func (q *questioner) postpone(first control.FirstPacket) {
+	if len(q.postponed) == pending.Capacity { // The engine has forgotten the oldest.
+		q.postponed = q.postponed[1:]
+	}
+	first.Transport = slices.Clone(first.Transport)
+	q.postponed = append(q.postponed, first)
+}
+
+func (q *questioner) sendQuestion(first *control.FirstPacket) {
+	asked := question{ticket: first.Ticket, client: first.Client, target: targetOf(first)}
+	if first.Proto == dpr.TCP {
+		asked.seq = big.Uint32(first.Transport[tcpSeqOffset:])
+	}
+	q.last = first.Ticket
+	q.recent[first.Ticket%pending.Capacity] = asked
+	q.refusals.noteQuestion(asked.target, first.Client.Addr(), time.Now())
+	putQuestion(&q.packet, first)
+	q.send(&q.packet)
+}
+
+// putQuestion makes a whole packet, without options or extension headers.
+func putQuestion(p *dpr.Packet, first *control.FirstPacket) {
+	f := ipv6
+	if first.Client.Addr().Unmap().Is4() {
+		f = ipv4
+	}
+	p.Off = dpr.Headroom
+	p.Len = int(f.headerLen) + len(first.Transport)
+	if need := p.Off + p.Len + QuestionTrailer; len(p.Buf) < need {
+		p.Buf = make([]byte, 2*need)
+	}
+	b := p.Bytes()
+	proto := uint8(first.Proto)
+	src := first.Client.Addr().As16()
+	dst := first.Frontend.Addr().As16()
+	if f == ipv4 {
+		header.PutIPv4(b, &header.IPv4Fields{
+			TOS: first.TOS, TotalLen: len(b), ID: first.Ticket, DF: first.DontFragment, TTL: first.HopLimit,
+			Protocol: proto, Src: src, Dst: dst,
+		})
+	} else {
+		header.PutIPv6(b, &header.IPv6Fields{
+			TOS: first.TOS, FlowLabel: uint32(first.Ticket), PayloadLen: len(first.Transport), HopLimit: first.HopLimit,
+			NextHeader: proto, Src: src, Dst: dst,
+		})
+	}
+	transport := b[f.headerLen:]
+	copy(transport, first.Transport)
+	if first.Proto == dpr.UDP {
+		header.UDP(transport).SetLength(len(transport))
+	}
+	header.PutChecksum(transport, proto, &src, &dst)
+}
+
+// readAnswers reads the log until it is empty or has the answer for a ticket, and reports the latter. It passes on all
+// other answers.
+func (q *questioner) readAnswers(awaited uint16) (found bool) {
+	for q.log != nil && !found {
+		n, err := quick.Read(q.log.FD, q.in[:])
+		if ignoreErrors(err, unix.ENOBUFS) != nil { // The clients of lost answers try again.
+			break
+		}
+		for m, err := range nlconn.Messages(q.in[:n]) {
+			if err != nil || m.Kind != logPacket {
+				break
+			}
+			asked := q.findQuestion(m.Body[nftHeaderLen:])
+			if asked == nil {
+				continue
+			}
+			if asked.ticket == awaited {
+				found = true
+			} else {
+				q.admit(asked.ticket)
+			}
+			asked.ticket = 0
+			q.refusals.noteAnswer(asked.target)
+		}
+	}
+	return found
+}
+
+// findQuestion returns the question that a logged packet answers, or nil.
+func (q *questioner) findQuestion(attrs []byte) *question {
+	const hookOffset, flowLabelOffset = 2, 2 // the second is that of the label's lower 16 bits
+	about := nlconn.Find(attrs, logHeader)
+	packet := nlconn.Find(attrs, logPayload)
+	f := familyOfPacket(packet)
+	if len(about) <= hookOffset || len(packet) < int(f.headerLen)+header.UDPLen {
+		return nil
+	}
+	if about[hookOffset] == unix.NF_INET_LOCAL_OUT {
+		return q.findProxied(packet)
+	}
+	ticket := big.Uint16(packet[flowLabelOffset:])
+	if f == ipv4 {
+		ticket = header.IPv4(packet).ID()
+	}
+	asked := &q.recent[ticket%pending.Capacity]
+	if ticket == 0 || asked.ticket != ticket {
+		return nil
+	}
+	// The hook forward knows questions by their tuples, so a client can have a packet of its own logged, with any ticket.
+	// The hook input does not, and may have changed the source.
+	src, _ := netip.AddrFromSlice(packet[f.src:][:f.addrLen])
+	source := netip.AddrPortFrom(src, big.Uint16(packet[f.headerLen:]))
+	if about[hookOffset] == unix.NF_INET_FORWARD && source != asked.client {
+		return nil
+	}
+	return asked
+}
+
+// findProxied returns the question that a SYN proxy's SYN-ACK is for, or nil.
+func (q *questioner) findProxied(packet []byte) *question {
+	var reply header.Packet
+	if reply.Parse(packet) != header.OK {
+		return nil
+	}
+	for age := range uint16(pending.Capacity) {
+		asked := &q.recent[(q.last-age)%pending.Capacity]
+		isAcknowledged := asked.client == reply.Destination() && asked.target.port == reply.SrcPort && asked.seq+1 == reply.Ack
+		if asked.ticket != 0 && isAcknowledged {
+			return asked
+		}
+	}
+	return nil
+}
+
+// readLateAnswers watches the log for a while after each question that was not answered at once, until ctx ends.
+func (q *questioner) readLateAnswers(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-q.unanswered:
+			_ = q.watchLog(ctx) // After an error, the next question reads the answers.
+		}
+	}
+}
+
+func (q *questioner) watchLog(ctx context.Context) error {
+	file, err := q.pollLog()
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	defer context.AfterFunc(ctx, func() { file.Close() })()
+	raw, err := file.SyscallConn()
+	if err := errors.Join(err, file.SetReadDeadline(time.Now().Add(pending.Timeout))); err != nil {
+		return err
+	}
+	return raw.Read(func(uintptr) (isDone bool) {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		q.readAnswers(0)
+		return false
+	})
+}
+
+// pollLog puts a second descriptor of the log into Go's poller.
+func (q *questioner) pollLog() (*os.File, error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.log == nil {
+		return nil, os.ErrClosed
+	}
+	fd, err := unix.FcntlInt(uintptr(q.log.FD), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	return os.NewFile(uintptr(fd), "packet log"), nil
+}
+
+func (q *questioner) stats(now time.Time) (s datapath.FirewallStats) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.err != nil {
+		s.Unusable = q.err.Error()
+	}
+	s.Refusals = q.refusals.list(now)
+	return s
+}

@@ -1,0 +1,156 @@
+// Package pending keeps the first packets of flows while this host's firewall judges them.
+//
+// A firewall that drops a packet says nothing, so most packets that stay here were refused. They cost only their slots,
+// which newer packets take in turn.
+package pending
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+)
+
+const (
+	// Timeout is how long a packet waits. By then a client retransmits its SYN.
+	Timeout = time.Second
+	// Capacity is how many packets may wait. That is twice the default length of an NFQUEUE, and divides the number of tickets.
+	Capacity = 2048
+)
+
+// A Ticket names a packet until 65,535 later ones have come. No packet has the ticket 0.
+type Ticket = uint16
+
+// A Table has the waiting packets, each with a note of the type N. Several goroutines may use it at once.
+type Table[N any] struct {
+	numAdmitted atomic.Int32
+
+	mu       sync.Mutex
+	last     Ticket
+	slots    [Capacity]slot[N]
+	latest   [Capacity]Ticket // by a flow's hash, its newest packet
+	admitted [Capacity]Ticket // a ring, in the order of the answers
+	head     int              // the oldest of admitted
+	numUsed  int
+	refused  uint32 // since the last Expire
+}
+
+type slot[N any] struct {
+	ticket     Ticket // 0 if the slot is free
+	next       Ticket // the flow's next packet, if that has come meanwhile
+	isAdmitted bool
+	key        flowtable.Key
+	since      time.Duration
+	data       []byte // its memory is reused
+	note       N
+}
+
+func (t *Table[N]) find(ticket Ticket) *slot[N] {
+	if s := &t.slots[ticket%Capacity]; ticket != 0 && s.ticket == ticket {
+		return s
+	}
+	return nil
+}
+
+func (t *Table[N]) findLatest(key *flowtable.Key, hash uint64) *slot[N] {
+	if s := t.find(t.latest[hash%Capacity]); s != nil && s.key == *key {
+		return s
+	}
+	return nil
+}
+
+func (t *Table[N]) free(s *slot[N]) {
+	s.ticket = 0
+	t.numUsed--
+}
+
+// Add keeps a copy of a packet. If the table is full, the oldest packet counts as refused.
+func (t *Table[N]) Add(key *flowtable.Key, hash uint64, packet []byte, note N, now time.Duration) Ticket {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.last = max(t.last+1, 1)
+	s := &t.slots[t.last%Capacity]
+	if s.ticket != 0 {
+		t.free(s)
+		t.refused++
+	}
+	if previous := t.findLatest(key, hash); previous != nil {
+		previous.next = t.last
+	}
+	*s = slot[N]{ticket: t.last, key: *key, since: now, data: append(s.data[:0], packet...), note: note}
+	t.numUsed++
+	t.latest[hash%Capacity] = t.last
+	return t.last
+}
+
+// Recall returns the note of a flow's newest packet, if that still waits.
+func (t *Table[N]) Recall(key *flowtable.Key, hash uint64) (note N, found bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.findLatest(key, hash); s != nil {
+		return s.note, true
+	}
+	return note, false
+}
+
+// Remove forgets a packet that need not wait.
+func (t *Table[N]) Remove(ticket Ticket) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s := t.find(ticket); s != nil {
+		t.free(s)
+	}
+}
+
+// Admit queues a packet for Take, and with it the later ones of its flow, which would otherwise be overtaken. It ignores
+// a ticket that is not waiting.
+func (t *Table[N]) Admit(ticket Ticket) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for s := t.find(ticket); s != nil && !s.isAdmitted; s = t.find(s.next) {
+		queued := int(t.numAdmitted.Load())
+		if queued == Capacity {
+			return
+		}
+		s.isAdmitted = true
+		t.admitted[(t.head+queued)%Capacity] = s.ticket
+		t.numAdmitted.Add(1)
+	}
+}
+
+// HasAdmitted reports whether Take may find a packet. It takes no lock.
+func (t *Table[N]) HasAdmitted() bool { return t.numAdmitted.Load() > 0 }
+
+// Take removes the packet that was admitted first, and shows it to use, which must not call the table. It reports
+// whether there was one.
+func (t *Table[N]) Take(use func(packet []byte, note N)) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for t.HasAdmitted() {
+		s := t.find(t.admitted[t.head])
+		t.head = (t.head + 1) % Capacity
+		t.numAdmitted.Add(-1)
+		if s != nil && s.isAdmitted {
+			use(s.data, s.note)
+			t.free(s)
+			return true
+		}
+	}
+	return false
+}
+
+// Expire forgets the packets that have waited for Timeout. It returns how many were refused since the last call.
+func (t *Table[N]) Expire(now time.Duration) (refused uint32) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for i := 0; i < Capacity && t.numUsed > 0; i++ {
+		if s := &t.slots[i]; s.ticket != 0 && !s.isAdmitted && now-s.since >= Timeout {
+			t.free(s)
+			t.refused++
+		}
+	}
+	refused = t.refused
+	t.refused = 0
+	return refused
+}
