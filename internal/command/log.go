@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
 // logOptions are the format and the level of the log.
@@ -36,7 +38,7 @@ func (o *logOptions) logger(to io.Writer) (*slog.Logger, error) {
 		return nil, fmt.Errorf("--log %q: give one of %s", o.format, strings.Join(forms, ", "))
 	}
 	if o.format == "json" {
-		return slog.New(slog.NewJSONHandler(to, how)), nil
+		return slog.New(slog.NewJSONHandler(quote.Writer(to), how)), nil // JSON escapes only some control characters
 	}
 	if isJournal(os.Getenv("JOURNAL_STREAM"), to) {
 		how.ReplaceAttr = func(groups []string, a slog.Attr) slog.Attr {

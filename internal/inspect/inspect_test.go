@@ -135,7 +135,7 @@ func TestPanicsAreLogged(t *testing.T) {
 }
 
 // A request can outlast its connection, so the limit on connections does not limit the requests.
-func TestVisitorsRequestsAreBounded(t *testing.T) {
+func TestOpenRequestsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := New("a", slog.New(slog.DiscardHandler), func() (Source, error) { return nil, errors.New("no privileges") })
 		release := make(chan struct{})

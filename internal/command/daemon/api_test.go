@@ -262,7 +262,7 @@ func TestNotify(t *testing.T) {
 	}
 }
 
-func TestWhyAReloadFailedNeedsTheSecret(t *testing.T) {
+func TestEventsSayWhyAReloadFailed(t *testing.T) {
 	r := start(t, goodSettings)
 	r.write(edited(t, "weight: 100", "weight: EXAMPLE"))
 	require.ErrorContains(t, r.reload(), "EXAMPLE")

@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
 // A unit is the installed carom.service. Root runs the check, and may do more than the unit's user. In doubt the methods
@@ -72,12 +73,13 @@ func (u *unit) checkAccess(ctx context.Context, s *config.Settings) error {
 	}
 	for _, file := range files {
 		if u.isDenied(ctx, "-r", file) {
-			return fmt.Errorf("carom.service runs as the user %s, who cannot read %s: run \"chown %[1]s %[2]s\", and let that user enter its folder", u.user, file)
+			return fmt.Errorf("carom.service runs as the user %s, who cannot read %s: run \"chown %s %s\", and let that user enter its folder",
+				u.user, file, quote.Word(u.user), quote.Word(file))
 		}
 	}
 	for _, file := range s.Programs() {
 		if u.isDenied(ctx, "-x", file) {
-			return fmt.Errorf("carom.service runs as the user %s, who cannot run %s: run \"chmod a+rx %[2]s\", and let that user enter its folder", u.user, file)
+			return fmt.Errorf("carom.service runs as the user %s, who cannot run %s: run \"chmod a+rx %s\", and let that user enter its folder", u.user, file, quote.Word(file))
 		}
 	}
 	return nil

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
 // Before Linux 6.6 programs are attached as filters to an interface's clsact qdisc. They
@@ -70,7 +71,7 @@ func checkQdisc(nic netlink.Link) (found bool, err error) {
 			case kind == nl.TCA_KIND && unix.ByteSliceToString(a.Value) == "ingress":
 				// It would accept the filters of both directions, and put both on its only hook.
 				return false, qdiscError{fmt.Errorf("interface %[1]s has an ingress qdisc, which before Linux 6.6 leaves no room for the datapath: "+
-					"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", name)}
+					"replace it by a clsact qdisc (tc qdisc del dev %[1]s ingress; tc qdisc add dev %[1]s clsact), and add its filters again", quote.Word(name))}
 			case kind == nl.TCA_INGRESS_BLOCK, kind == nl.TCA_EGRESS_BLOCK:
 				return false, qdiscError{fmt.Errorf("interface %s shares its filters with others, which before Linux 6.6 leaves no room for the datapath: "+
 					"give it a clsact qdisc without a block", name)}
