@@ -79,8 +79,12 @@ func sharePort(first int, gro bool) (fd int, err error) {
 	if gro { // the kernel may look at either socket's option, so both must have it
 		_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_GRO, 1)
 	}
+	if mark, _ := unix.GetsockoptInt(first, unix.SOL_SOCKET, unix.SO_MARK); mark != 0 { // firewalls may know the tunnel by it
+		err = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, mark)
+	}
 	program := unix.SockFprog{Len: uint16(len(steering)), Filter: &steering[0]}
 	err = errors.Join(
+		err,
 		unix.SetsockoptInt(first, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
 		unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
 		unix.Bind(fd, addr),

@@ -112,7 +112,7 @@ func (r keyring) checkCookie(b []byte, src, dst netip.Addr) reason {
 }
 
 // putControlHeader writes the header for a control message to the start of b.
-// It has no cookie, because any user can read what is sent to the port of a stopped router.
+// It has no cookie, because any user may be able to read what is sent to the port of a stopped router.
 func putControlHeader(b []byte, isDeferrable bool) {
 	clear(b[:headerLen])
 	b[0] = controlFirstByte

@@ -35,7 +35,8 @@ func startPinnedRig(t *testing.T) *rig {
 }
 
 // A router of another release finds the maps and their fields by name, and copies a field only if its size is the same.
-// So testdata/pinned.txt may get lines, but must not lose any. A new number goes to the end of its enum.
+// So testdata/pinned.txt may get lines, but must not lose any that a release reads. A new number goes to the end
+// of its enum.
 func TestPinsDoNotChange(t *testing.T) {
 	r := startPinnedRig(t)
 	dir := filepath.Join(r.progs.pins.dir, "maps")

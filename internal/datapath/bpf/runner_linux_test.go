@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/auth/clusterkey"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -93,6 +94,13 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	for _, change := range changes {
 		change(&cfg)
 	}
+	require.NoError(t, host.Do(func() error {
+		socket, err := (&net.ListenConfig{Control: datapath.ClaimTunnel}).ListenPacket(t.Context(), "udp", cfg.Node.String())
+		if err == nil {
+			t.Cleanup(func() { socket.Close() })
+		}
+		return err
+	}))
 	k.testDatapath, err = open(k.host, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, k.Close()) })
@@ -117,7 +125,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 var statNames = [...]string{
 	"not service", "local", "offloaded", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
 	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
-	"no interface", "forged reply", "malformed",
+	"no interface", "forged reply", "malformed", "tunnel port",
 }
 
 // Verdicts of programs (linux/pkt_cls.h).

@@ -12,5 +12,5 @@
 // than refused, so that the flows survive a restart.
 //
 // The tables name interfaces only by strings and have no owner. So a ruleset that was saved while a router ran can be
-// loaded anywhere, and does nothing once those elements have expired.
+// loaded anywhere, and once those elements have expired, it only keeps other programs from the tunnel's port.
 package steer
