@@ -57,9 +57,16 @@ func checkQuery(req *http.Request, known ...string) error {
 
 // parseDrain returns what a request for a drain says.
 func parseDrain(w http.ResponseWriter, req *http.Request) (drain DrainRequest, err error) {
-	err = decodeBody(w, req, &drain)
-	if err == nil && drain.Services != nil && len(drain.Services) == 0 {
-		err = errors.New("the list of services is empty")
+	body := struct {
+		*DrainRequest
+		Services json.RawMessage `json:"services"` // so that null, as from a script's slip, differs from none
+	}{DrainRequest: &drain}
+	err = decodeBody(w, req, &body)
+	if err == nil && body.Services != nil {
+		err = json.Unmarshal(body.Services, &drain.Services)
+		if err == nil && len(drain.Services) == 0 {
+			err = errors.New("the list of services is empty")
+		}
 	}
 	if err != nil {
 		return drain, fmt.Errorf(`%w: name services as "services":["web"], or none for the whole host; a drain also has "stop_serving":true`, err)

@@ -21,7 +21,7 @@ const oddSpaces = `[\x{a0}\x{1680}\x{2000}-\x{200b}\x{202f}\x{205f}\x{2060}\x{30
 
 var (
 	oddSpace     = regexp.MustCompile(oddSpaces)
-	bareOddSpace = regexp.MustCompile(`^[^#]*?(` + oddSpaces + `)`)
+	bareOddSpace = regexp.MustCompile(`^[^#"']*?(` + oddSpaces + `)`)
 	indentingTab = regexp.MustCompile(`^[ -]*\t`)
 	fence        = regexp.MustCompile("^\\s*(```|~~~)")
 	curlyQuote   = regexp.MustCompile(`^[“”„‘’]`)

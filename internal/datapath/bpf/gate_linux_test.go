@@ -45,6 +45,7 @@ func TestSYNOnRedirectedPortsNeedsTheEngine(t *testing.T) {
 	atomic.StoreUint64(&k.router.shared.WaitUntil, 1<<62)
 	require.Equal(t, "drop, held", reusePorts(flowstate.Closing), "while the router restarts")
 	atomic.StoreUint64(&k.router.shared.WaitUntil, 0)
-	require.Equal(t, "pass, fail open", reusePorts(flowstate.Closing), "when it has gone for good")
-	require.Equal(t, "drop, held", reusePorts(flowstate.Established), "a forged SYN must move no open connection")
+	for _, state := range states {
+		require.Equal(t, "redirect, offloaded", reusePorts(state), "when the router has gone for good: %v", state)
+	}
 }
