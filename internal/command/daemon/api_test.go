@@ -198,6 +198,7 @@ func TestUnclearRequestsAreRefused(t *testing.T) {
 		require.Equal(t, http.StatusOK, post(h, "hosts/a/drain", `{"stop_serving":true,"services":["web"]}`+"\n").Code)
 		for _, tt := range []struct{ path, body, says string }{
 			{"hosts/a/drain", `{"stop_serving":true,"service":"web"}`, `unknown field \"service\"`},
+			{"hosts/a/drain", `{"stop_serving":true,"services":null}`, "the list of services is empty"},
 			{"hosts/a/drain", `{"stop_serving":true,"services":[]}`, "the list of services is empty"},
 			{"hosts/a/drain", `{"stop_serving":true}{"services":["web"]}`, "something follows"},
 			{"hosts/a/drain", `{"stop_serving":true}` + strings.Repeat(" ", 16<<10), "longer than 16 KiB"},

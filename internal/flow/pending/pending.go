@@ -24,6 +24,9 @@ type Ticket = uint16
 
 // A Table has the waiting packets, each with a note of the type N. Several goroutines may use it at once.
 type Table[N any] struct {
+	// OnLeave is called once for each packet that leaves the table, for whatever reason. It must not call the table.
+	OnLeave func(key *flowtable.Key, note *N)
+
 	numAdmitted atomic.Int32
 
 	mu       sync.Mutex
@@ -61,6 +64,7 @@ func (t *Table[N]) findLatest(key *flowtable.Key, hash uint64) *slot[N] {
 }
 
 func (t *Table[N]) free(s *slot[N]) {
+	t.OnLeave(&s.key, &s.note)
 	s.ticket = 0
 	t.numUsed--
 }
