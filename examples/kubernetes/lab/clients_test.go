@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -45,11 +44,13 @@ var errAddressLost = errors.New("the pod sees another address than the client's"
 
 func (c client) dial(node string) (*conn, error) {
 	dialer := net.Dialer{Timeout: c.patience}
-	if c.from != nil {
-		dialer.LocalAddr = &net.TCPAddr{IP: c.from}
+	isUDP := strings.HasPrefix(c.network, "udp")
+	dialer.LocalAddr = &net.TCPAddr{IP: c.from}
+	if isUDP {
+		dialer.LocalAddr = &net.UDPAddr{IP: c.from}
 	}
 	addr := addrOf(node)
-	if c.network == "tcp6" {
+	if strings.HasSuffix(c.network, "6") {
 		addr = "fd77::" + strings.TrimPrefix(node, "n")
 	}
 	raw, err := dialer.Dial(c.network, net.JoinHostPort(addr, fmt.Sprint(c.port)))
@@ -61,7 +62,7 @@ func (c client) dial(node string) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.network == "udp" {
+	if isUDP {
 		_, err = raw.Write([]byte("?"))
 	}
 	var served, seen string
@@ -149,7 +150,7 @@ func (t *tally) fail(err error) {
 }
 
 func causeOf(err error) string {
-	if errors.Is(err, os.ErrDeadlineExceeded) {
+	if failure, ok := errors.AsType[net.Error](err); ok && failure.Timeout() {
 		return "timeout"
 	}
 	text := err.Error()

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -81,6 +82,7 @@ func TestKubernetes(t *testing.T) {
 		{name: "rights", play: rights},
 		{name: "session affinity", play: sessionAffinity},
 		{name: "refused Services", play: refusedServices},
+		{name: "source ranges", play: sourceRanges},
 		{name: "uneven pods", play: unevenPods},
 		{name: "pods roll", play: podsRoll},
 		{name: "no pod, and carom rolls and breaks", play: noPod},
@@ -260,6 +262,92 @@ func refusedServices(t *testing.T) {
 	awaitListed(t, "web", nodes...)
 }
 
+// sourceRanges has strangers dial all nodes, of which n1 has no pod. kube-proxy must drop them, and the routers must
+// blame no node for that silence. The members of the ranges must be redirected and served meanwhile.
+func sourceRanges(t *testing.T) {
+	const name, port = "office", 62
+	// watchTime is longer than a node may serve nobody before it is unlisted, or answer nobody before it is ejected.
+	const watchTime = 18 * time.Second
+	// strangerPatience lets a stranger retransmit its SYN, which a router may then send to another node.
+	const strangerPatience = 8 * time.Second
+	entries, routed := []string{"n1", "n2"}, []string{name + ".default", name + ".default.udp"}
+	var members, strangers []client
+	for _, family := range []struct{ suffix, member, stranger, flags string }{
+		{"4", "10.78.0.100", "10.78.0.200", ""},
+		{"6", "fd78::100", "fd78::200", " nodad"},
+	} {
+		on(t, "client", "ip addr add "+family.stranger+" dev eth0"+family.flags)
+		defer on(t, "client", "ip addr del "+family.stranger+" dev eth0")
+		for _, proto := range []string{"tcp", "udp"} {
+			network := proto + family.suffix
+			members = append(members, client{network: network, port: port, from: net.ParseIP(family.member), patience: patience})
+			strangers = append(strangers, client{network: network, port: port, from: net.ParseIP(family.stranger), patience: strangerPatience})
+		}
+	}
+	const fields = `, ipFamilyPolicy: RequireDualStack, loadBalancerSourceRanges: [10.78.0.100/32, "fd78::100/128"]`
+	apply(t, service(name, class(t)+fields, fmt.Sprint(port), fmt.Sprint(port, ", protocol: UDP")))
+	defer kubectl(t, "delete service "+name)
+	awaitRules(t, name, "fd77::1", "fd77::2", "fd77::3")
+	weights := emptyFirstNode(t)
+	for _, r := range routed {
+		awaitWeights(t, r, weights)
+	}
+	listed := listAddrs(t, name)
+	requireNobodyBlamed := func() {
+		hosts := viewHosts(t)
+		require.NotEmpty(t, hosts["n2"].Exclusions, "the view shows exclusions, such as that of n1")
+		for _, r := range routed {
+			requireWeights(t, hosts, r, weights)
+		}
+		require.Equal(t, listed, listAddrs(t, name))
+	}
+
+	var stops []func() *tally
+	for _, stranger := range strangers {
+		stops = append(stops, stranger.stream(t, nodes...))
+	}
+	// One UDP flow talks to one node. The other hears only strangers, so it answers nobody, unlike the first.
+	flow, err := client{network: "udp4", port: port, from: members[0].from, patience: patience}.dial("n2")
+	require.NoError(t, err)
+	defer flow.Close()
+	for began := time.Now(); time.Since(began) < watchTime; time.Sleep(200 * time.Millisecond) {
+		_, err = flow.Write([]byte("?"))
+		require.NoError(t, err)
+		_, err = flow.Read(make([]byte, 64))
+		require.NoError(t, err)
+		requireNobodyBlamed()
+	}
+	for _, member := range members {
+		for _, entry := range entries {
+			result := member.burst(t, 60, entry)
+			t.Logf("admitted, %s at %s: %v", member.network, entry, result)
+			result.requireShares(t, [2]int{0, 0}, [2]int{1, 99}, [2]int{1, 99})
+			result.close()
+		}
+		requireNobodyBlamed()
+	}
+	var stopping sync.WaitGroup
+	for _, stop := range stops {
+		stopping.Go(func() { stop() })
+	}
+	stopping.Wait()
+	for i, stop := range stops {
+		result := stop()
+		t.Logf("strangers, %s: %v", strangers[i].network, result)
+		require.Equal(t, map[string]int{"timeout": result.dialled}, result.failed)
+	}
+	requireNobodyBlamed()
+	require.NotContains(t, listEvents(t, name), "NodeUnlisted")
+
+	kubectl(t, "patch service "+name+` -p {"spec":{"loadBalancerSourceRanges":null}}`)
+	for _, stranger := range strangers {
+		stranger.patience = controlPatience
+		await(t, "only the ranges have kept the strangers out", func(c *assert.CollectT) {
+			assert.Empty(c, stranger.burst(t, 10, entries...).failed)
+		})
+	}
+}
+
 func unevenPods(t *testing.T) {
 	apply(t, pods("web-b", "kubernetes.io/hostname: n3"), pods("web-c", "kubernetes.io/hostname: n3"))
 	defer kubectl(t, "delete daemonset web-b web-c")
@@ -279,15 +367,21 @@ func podsRoll(t *testing.T) {
 	require.Empty(t, stop().failed)
 }
 
-func noPod(t *testing.T) {
+// emptyFirstNode keeps the pods off n1 until the test ends, and returns the nodes' weights.
+func emptyFirstNode(t *testing.T) map[string]int {
 	kubectl(t, "label node n1 empty=yes")
-	defer kubectl(t, "label node n1 empty-")
+	t.Cleanup(func() { kubectl(t, "label node n1 empty-") })
 	weights := map[string]int{"n1": 0, "n2": 1, "n3": 1}
 	awaitWeights(t, web, weights)
 	await(t, "the pod has ended", func(c *assert.CollectT) {
 		assert.Empty(c, kubectl(c, "get pods -l app=web --field-selector spec.nodeName=n1 -o name"))
 		assert.Empty(c, control.burst(t, 1, "n1").served)
 	})
+	return weights
+}
+
+func noPod(t *testing.T) {
+	weights := emptyFirstNode(t)
 	alone, result := control.burst(t, 100, "n1"), balanced.burst(t, burstSize, "n1")
 	t.Logf("kube-proxy alone: %v", alone)
 	t.Logf("carom: %v", result)
