@@ -59,6 +59,7 @@ func TestPeersTakeClients(t *testing.T) {
 		"a bound client":         {ofHost: drain, service: status.ServiceState{BoundClients: 1}},
 		"no peer":                {ofHost: drain, service: status.ServiceState{NoUsablePeer: true}},
 		"no peer for IPv6":       {ofHost: drain, service: status.ServiceState{OnlyServedHere: []netip.Addr{netip.IPv6Loopback()}}},
+		"no peer for a port":     {ofHost: drain, service: status.ServiceState{LonePort: 443}},
 		"a dry run":              {ofHost: drain, service: status.ServiceState{DryRun: new(status.DryRun)}},
 		"no packets arrive":      {ofHost: drain, blocked: "an ingress qdisc"},
 	} {
@@ -94,9 +95,12 @@ func TestDrainDoesNotStrandAnAddress(t *testing.T) {
 
 	s.Services["web"] = status.ServiceState{OnlyServedHere: []netip.Addr{netip.MustParseAddr("2001:db8::1")}}
 	require.False(t, viewStop(s).MayStop)
-	require.Regexp(t, "web at 2001:db8::1.*serve such an address on a peer, or take it out of addrs", viewStop(s).Remaining)
+	require.Regexp(t, "web at 2001:db8::1.*serve such an address or port on a peer, or take it out of the service", viewStop(s).Remaining)
 	s.ServiceDrains = map[string]status.Drain{"web": s.Drain}
 	require.Contains(t, remainingOf(s, "web"), "2001:db8::1")
+	s.Services["web"] = status.ServiceState{LonePort: 443}
+	require.False(t, viewStop(s).MayStop)
+	require.Contains(t, remainingOf(s, "web"), "web at port 443")
 
 	s.Drain.NoRedirects = true
 	require.True(t, viewStop(s).MayStop, "--keep lets the host go")

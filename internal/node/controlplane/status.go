@@ -62,6 +62,7 @@ func (r *Router) briefStatus(st *loopState) status.Status {
 			Conns:            r.served(service.Name),
 			Work:             r.notifier.Work(service.Name),
 			OnlyServedHere:   st.OnlyServedHere[service.Name],
+			LonePort:         st.LonePorts[service.Name],
 			NoUsablePeer:     !slices.Contains(st.WithPeer, service.Name),
 			Weight:           service.Weight, // A drain may report another.
 			LastCheck:        r.monitor.LastCheck(service.Name),
