@@ -3,5 +3,5 @@
 //
 // It reads nftables, which includes the rules of iptables-nft, but not those of iptables-legacy. It understands
 // conditions on the protocol, the destination address and the destination port. It assumes that any other condition
-// may match, and that no rule hides a later one. It does not follow verdict maps.
+// may match, and that no rule hides a later one. A target that it cannot decode may lead anywhere.
 package dnat
