@@ -56,7 +56,8 @@ func (s *Proxy) handleARP(frame []byte, from net.HardwareAddr) {
 	s.handleClaim(p.SenderHardwareAddr, p.SenderIP)
 	switch p.Operation {
 	case arp.OperationReply:
-		if bytes.Equal(p.TargetHardwareAddr, s.ifi.HardwareAddr) {
+		isOwn := bytes.Equal(p.SenderHardwareAddr, s.ifi.HardwareAddr) // an announcement that a switch has sent back
+		if bytes.Equal(p.TargetHardwareAddr, s.ifi.HardwareAddr) && !isOwn {
 			s.notifyWaiters(p.SenderIP, p.SenderHardwareAddr)
 		}
 	case arp.OperationRequest:
@@ -81,7 +82,11 @@ func (s *Proxy) solicitARP(sender, addr netip.Addr) error {
 }
 
 func (s *Proxy) sendARP(op arp.Operation, from net.HardwareAddr, sender, target netip.Addr, to net.HardwareAddr) error {
-	p, err := arp.NewPacket(op, from, sender, to, target)
+	targetMAC := to
+	if op == arp.OperationReply && sender == target {
+		targetMAC = from // Otherwise Linux does not take the reply for an announcement.
+	}
+	p, err := arp.NewPacket(op, from, sender, targetMAC, target)
 	if err != nil {
 		return err
 	}

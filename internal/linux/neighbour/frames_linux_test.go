@@ -46,7 +46,7 @@ func TestReactionsToARP(t *testing.T) {
 	}
 	const request, reply = arp.OperationRequest, arp.OperationReply
 	require.NoError(t, s.announceARP(addr, own))
-	require.Equal(t, [][]byte{frame(request, own, addr, broadcast, addr), frame(reply, own, addr, broadcast, addr)}, r.frames)
+	require.Equal(t, [][]byte{frame(request, own, addr, broadcast, addr), frame(reply, own, addr, own, addr)}, r.frames)
 	long := make(net.HardwareAddr, 20)
 	for name, tt := range map[string]struct {
 		frame []byte
@@ -59,6 +59,7 @@ func TestReactionsToARP(t *testing.T) {
 		"reply to all":         {frame(reply, otherMAC, addr, broadcast, other), reaction{yielded: true}},
 		"own announcement":     {frame(request, own, addr, broadcast, addr), reaction{}},
 		"owner is this host":   {frame(reply, own, addr, broadcast, addr), reaction{}},
+		"own announcing reply": {frame(reply, own, addr, own, addr), reaction{}},
 		"probe":                {frame(request, otherMAC, netip.IPv4Unspecified(), broadcast, addr), reaction{}},
 		"request of the owner": {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
 		"not Ethernet":         {frame(request, long, addr, long, addr), reaction{}},
