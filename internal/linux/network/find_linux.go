@@ -79,7 +79,7 @@ func matchPlace(nl *netlink.Handle, place string, all []netlink.Addr) (matches f
 		return matches, "this host has no address in that network", nil
 	}
 	if place != "" {
-		link, err := nl.LinkByName(place)
+		link, err := threadHandle.LinkByName(place)
 		if err != nil {
 			return nil, "", errors.New("this host has no such interface")
 		}

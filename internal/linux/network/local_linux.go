@@ -1,14 +1,12 @@
 package network
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"os"
 	"slices"
 
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 )
@@ -18,17 +16,19 @@ import (
 //
 // A socket does not say by which interface its packets arrive, and replies may leave by another. So in doubt a client is
 // not local: a drain that waits too long does less harm than one that ends while a client is still connected.
+//
+// One goroutine may use it at a time.
 type LocalClients struct {
 	host           *Host
 	own            map[netip.Addr]int
-	containerLinks map[int]bool   // by index
-	networks       []netip.Prefix // those that are routed to containers
+	containerLinks map[int]bool        // by index
+	verdicts       map[netip.Addr]bool // of Contains
 }
 
 // containerLinkTypes are the types of the interfaces that lead to containers.
 var containerLinkTypes = []string{"bridge", "veth", "netkit"}
 
-// LocalClients asks the kernel for this host's addresses, and for the routes to its containers.
+// LocalClients asks the kernel for this host's addresses, and for the interfaces of its containers.
 func (h *Host) LocalClients() (*LocalClients, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -43,46 +43,28 @@ func (h *Host) LocalClients() (*LocalClients, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
-	local := &LocalClients{host: h, own: own, containerLinks: map[int]bool{}}
+	local := &LocalClients{host: h, own: own, containerLinks: map[int]bool{}, verdicts: map[netip.Addr]bool{}}
 	for _, link := range links {
 		isCaptured := func(c Interface) bool { return c.Name == link.Attrs().Name && !c.IsEgressOnly() }
-		if !slices.Contains(containerLinkTypes, link.Type()) || slices.ContainsFunc(h.interfaces, isCaptured) {
-			continue
-		}
-		if err := local.addLink(link.Attrs().Index); err != nil {
-			return nil, fmt.Errorf("list the routes of %s: %w", link.Attrs().Name, err)
+		if slices.Contains(containerLinkTypes, link.Type()) && !slices.ContainsFunc(h.interfaces, isCaptured) {
+			local.containerLinks[link.Attrs().Index] = true
 		}
 	}
 	return local, nil
 }
 
-// addLink adds an interface for containers, and its networks. The caller holds the host's mu.
-func (l *LocalClients) addLink(index int) error {
-	l.containerLinks[index] = true
-	routes, err := RetryDump(func() ([]netlink.Route, error) {
-		return l.host.filtering.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{LinkIndex: index}, netlink.RT_FILTER_OIF)
-	})
-	if errors.Is(err, unix.ENODEV) { // The container has just ended.
-		return nil
-	}
-	for _, r := range routes {
-		if l.leadsToContainers(r) {
-			l.networks = append(l.networks, destinationOf(r))
-		}
-	}
-	return err
-}
-
-// Contains reports whether a client is local. It asks the kernel only about the addresses in the containers' networks,
-// for which there may be a more specific route.
+// Contains reports whether a client is local. On a host with containers it asks the kernel for each address's route. A
+// listing would walk all routes, of which there may be a million, even if it were filtered.
 func (l *LocalClients) Contains(client netip.Addr) bool {
 	if _, isOwn := l.own[client]; isOwn || client.IsLoopback() {
 		return true
 	}
-	if !slices.ContainsFunc(l.networks, func(network netip.Prefix) bool { return network.Contains(client) }) {
-		return false
+	isLocal, known := l.verdicts[client]
+	if !known && len(l.containerLinks) > 0 {
+		isLocal = slices.ContainsFunc(l.host.matchRoutes(client), l.leadsToContainers)
+		l.verdicts[client] = isLocal
 	}
-	return slices.ContainsFunc(l.host.matchRoutes(client), l.leadsToContainers)
+	return isLocal
 }
 
 // leadsToContainers reports whether a route ends on an interface for containers, as that to Docker's network or to one

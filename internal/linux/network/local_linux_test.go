@@ -56,6 +56,9 @@ func TestWhichClientsAreLocal(t *testing.T) {
 	} {
 		require.Equal(t, tt.isLocal, local.Contains(netip.MustParseAddr(tt.addr)), tt.who)
 	}
+
+	h.sh(t, "ip route add 10.244.0.6 dev pod0")
+	require.True(t, local.Contains(netip.MustParseAddr("10.244.0.6")), "an address is looked up, since a listing walks all routes")
 }
 
 // BenchmarkLocalClients measures what each client's address costs on a host with containers.

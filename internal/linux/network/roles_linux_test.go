@@ -1,0 +1,88 @@
+package network
+
+import (
+	"net/netip"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// sh runs a script on the host. "card NAME ADDRESS" adds an interface, whose cable is out once NAME-end is down.
+func (h *bareHost) sh(t *testing.T, script string) {
+	skip.Without(t, "ip")
+	const card = `card() { ip link add $1 up type veth peer name $1-end; ip link set $1-end up; ip address add $2 dev $1; }; `
+	out, err := h.Run(exec.Command("sh", "-ec", card+script))
+	require.NoError(t, err, out)
+}
+
+// openWithFrontend opens the host for peers on eth0, and for clients at 10.5.0.1.
+func (h *bareHost) openWithFrontend(t *testing.T, given []string) (n *Host) {
+	require.NoError(t, h.Do(func() (err error) {
+		n, err = Open(Config{Node: h.Addr4(), Frontends: ips("10.5.0.1"), Interfaces: given})
+		return err
+	}))
+	t.Cleanup(func() { require.NoError(t, n.Close()) })
+	return n
+}
+
+func TestClientsAreFollowed(t *testing.T) {
+	t.Parallel()
+	const alias = "; ip link property add dev pub2 altname front"
+	for name, tt := range map[string]struct {
+		given        []string
+		change, want string
+	}{
+		"nothing changes":              {nil, "true", "pub1 eth0"},
+		"a card is waited for":         {nil, "ip link del pub1", "pub1 eth0"},
+		"it returns with its address":  {nil, "ip link del pub1; card pub2 10.5.0.1/24", "pub2 eth0"},
+		"it returns with its name":     {[]string{"front"}, "ip link del pub1; card pub2 10.6.0.1/24" + alias, "pub2"},
+		"a stranger has its name":      {nil, "ip link del pub1; card pub1 10.6.0.1/24; card pub2 10.5.0.1/24", "pub2 eth0"},
+		"it is renamed":                {nil, "ip link set pub1 down; ip link set pub1 name pub2", "pub2 eth0"},
+		"a second card on its network": {nil, "card pub2 10.5.0.2/24", "pub1 eth0 pub2"},
+		"a card on another network":    {nil, "card pub2 10.6.0.2/24", "pub1 eth0"},
+		"the operator's list holds":    {[]string{"pub1"}, "card pub2 10.5.0.2/24", "pub1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := twoInterfaces(t)
+			h.sh(t, "card pub1 10.5.0.1/24; ip link property add dev pub1 altname front")
+			n := h.openWithFrontend(t, tt.given)
+			h.sh(t, tt.change)
+			require.NoError(t, n.followInterfaces())
+			view, err := n.View(nil)
+			require.NoError(t, err)
+			var got []string
+			for _, c := range view.Interfaces {
+				if c.Clients {
+					got = append(got, c.Name)
+				}
+			}
+			require.Equal(t, tt.want, strings.Join(got, " "))
+		})
+	}
+}
+
+func TestIPv6NextHopIsAGateway(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	h.sh(t, "ip route add 10.7.0.0/24 via inet6 fe80::1 dev eth0; ip route add 10.8.0.0/24 dev eth0")
+	n := h.open(t, "192.0.2.1")
+	for to, isOnLink := range map[string]bool{"10.7.0.1": false, "10.8.0.1": true} {
+		route, ok := n.RouteTo(netip.MustParseAddr(to))
+		require.True(t, ok)
+		require.Equal(t, isOnLink, route.OnLink, to)
+	}
+}
+
+// No virtual card has SR-IOV functions, so the request is examined.
+func TestFunctionsOfCardsAreNotAskedFor(t *testing.T) {
+	request := newLinkRequest(unix.NLM_F_DUMP, 0).Serialize()
+	attrs, err := nl.ParseRouteAttrAsMap(request[unix.SizeofNlMsghdr+unix.SizeofIfInfomsg:])
+	require.NoError(t, err)
+	require.Zero(t, nl.NativeEndian().Uint32(attrs[unix.IFLA_EXT_MASK].Value)&nl.RTEXT_FILTER_VF)
+}
