@@ -84,7 +84,7 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 func TestHalfClosedFlowIsQueriedOncePerTimeout(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.send(tcp(syn, 0, 0), tcp(finAck, 1, 0))
-	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 48}, c.roundsQueried(48, 15*time.Second, control.SocketOpen))
+	require.Equal(t, []int{3, 6, 12, 24, 48, 96, 144}, c.roundsQueried(144, 5*time.Second, control.SocketOpen))
 }
 
 func TestResponsesEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {

@@ -154,17 +154,53 @@ func TestConnectionsInAZoneAreFound(t *testing.T) {
 	sockets := h.open(t, "192.0.2.1").Sockets
 	for _, key := range keys {
 		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), "%v", key)
-		require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(key.Frontend)), "%v", key)
+		require.Equal(t, control.SocketUnknown, stateOf(t, sockets, unusedAt(key.Frontend)), "%v", key)
 	}
 
 	// A listing finds the service without connections, and the next one is far off.
 	require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
 	client.connect(t, "192.0.2.1:8080", ln) // Nothing is listed while nothing is tracked.
 	sockets.conntrack.zonesUntil = time.Time{}
-	require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(keys[0].Frontend)))
+	require.Equal(t, control.SocketUnknown, stateOf(t, sockets, unusedAt(keys[0].Frontend)))
 	require.NotZero(t, sockets.conntrack.zonesUntil)
 	sockets.conntrack.zonesUntil = time.Now().Add(time.Hour)
 	require.Equal(t, control.SocketOpen, stateOf(t, sockets, client.connect(t, "192.0.2.1:80", ln)), "after a quiet time")
+}
+
+// Connection tracking misses a connection that lives on if its entry was flushed, or is in a zone that has come later.
+func TestMissBehindNATIsNoEnd(t *testing.T) {
+	l := lab.NewForTest(t)
+	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
+	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
+	nft := func(rules string) {
+		_, err := h.Run(exec.Command(skip.Without(t, "nft"), rules))
+		require.NoError(t, err)
+	}
+	nft(`add table inet t
+		add chain inet t nat { type nat hook prerouting priority -100; }
+		add rule inet t nat tcp dport 80 redirect to 8080`)
+	h.listenOn(t, "", ":80") // like Docker's proxy
+	ln := h.listenOn(t, "", ":8080")
+	sockets := h.open(t, "192.0.2.1").Sockets
+	keys := []dpr.FlowKey{client.connect(t, "192.0.2.1:80", ln), client.connect(t, "[fd00::1]:80", ln)}
+	for _, key := range keys {
+		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), "the control, %v", key)
+	}
+
+	require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
+	for _, key := range keys {
+		require.Equal(t, control.SocketUnknown, stateOf(t, sockets, key), "flushed, %v", key)
+	}
+	require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(netip.MustParseAddrPort("192.0.2.1:8080"))), "without NAT")
+
+	nft(`add chain inet t in { type filter hook prerouting priority -300; }
+		add chain inet t out { type filter hook output priority -300; }
+		add rule inet t in tcp dport 80 ct zone set 5
+		add rule inet t out tcp sport 8080 ct zone set 5`)
+	for _, key := range keys {
+		zoned := client.connect(t, key.Frontend.String(), ln)
+		require.NotEqual(t, control.SocketGone, stateOf(t, sockets, zoned), "in a zone, %v", zoned)
+	}
 }
 
 // The table of a host with containers may be large, and most such hosts have no zones.
@@ -178,10 +214,10 @@ func TestZonesAreNotSoughtWhereConnectionsAreFound(t *testing.T) {
 	require.NoError(t, err)
 	ln := h.listenOn(t, "", ":8080")
 	sockets := h.open(t, "192.0.2.1").Sockets
-	for _, frontend := range []string{"192.0.2.1:80", "192.0.2.1:8080"} {
+	for frontend, missed := range map[string]control.SocketState{"192.0.2.1:80": control.SocketUnknown, "192.0.2.1:8080": control.SocketGone} {
 		key := client.connect(t, frontend, ln)
 		require.Equal(t, control.SocketOpen, stateOf(t, sockets, key), frontend)
-		require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(key.Frontend)), frontend)
+		require.Equal(t, missed, stateOf(t, sockets, unusedAt(key.Frontend)), frontend)
 		require.Zero(t, sockets.conntrack.zonesUntil, frontend)
 	}
 	stateOf(t, sockets, unusedAt(netip.MustParseAddrPort("192.0.2.1:81")))
