@@ -11,8 +11,16 @@ import (
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
-// watchdogInterval is how often systemd gets the router's state.
-const watchdogInterval = 2 * time.Second
+// statusInterval is how often systemd gets the router's state, unless its watchdog needs it sooner.
+const statusInterval = 2 * time.Second
+
+// notifyInterval returns the time between two notifications. The watchdog gets three in its timeout, so one may be late.
+func notifyInterval() time.Duration {
+	if timeout, err := systemd.SdWatchdogEnabled(false); err == nil && timeout > 0 {
+		return min(statusInterval, timeout/3)
+	}
+	return statusInterval
+}
 
 // notifySystemd reports the state of this host to systemd until ctx is done, if systemd has started this program. If
 // the node hangs, so does notifySystemd, and the watchdog (WatchdogSec) restarts the router.
@@ -22,7 +30,8 @@ func (p *process) notifySystemd(ctx context.Context) {
 	}
 	p.notify(systemd.SdNotifyReady)
 	defer p.notify(systemd.SdNotifyStopping)
-	for more := true; more; more = cadence.Sleep(ctx, watchdogInterval) {
+	interval := notifyInterval()
+	for more := true; more; more = cadence.Sleep(ctx, interval) {
 		health, err := p.inspector.Health()
 		text := health.String()
 		if err != nil {
