@@ -84,7 +84,7 @@ func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
 	defer cancel()
 	for i := 0; i < len(names) && len(theirs) == 0; i++ {
 		theirs, _ = net.DefaultResolver.LookupNetIP(ctx, "ip", names[i]) // the router reports the names that fail
-		theirs = slices.DeleteFunc(theirs, netip.Addr.IsLoopback)
+		theirs = slices.DeleteFunc(theirs, func(a netip.Addr) bool { return !isRemote(a) })
 	}
 	if len(theirs) == 0 && len(names) > 0 && len(own) > 1 {
 		return netip.Addr{}, errors.New("this host has both address families, and no name in peers resolves yet")

@@ -3,6 +3,7 @@ package resolve
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -57,4 +58,33 @@ func TestAMisplacedKeyIsNotLogged(t *testing.T) {
 	c.Refresh(t.Context(), "ip", []string{key}, slog.New(slog.NewTextHandler(&log, nil)))
 	require.Contains(t, log.String(), "no such host")
 	require.NotContains(t, log.String(), key)
+}
+
+func TestABlockedNameKeepsItsLastAddresses(t *testing.T) {
+	for name, tt := range map[string]struct {
+		answers   []string
+		want      string
+		isBlocked bool
+	}{
+		"moved":                {[]string{"192.0.2.1", "192.0.2.2"}, "[192.0.2.2]", false},
+		"unspecified":          {[]string{"192.0.2.1", "0.0.0.0"}, "[192.0.2.1]", true},
+		"mapped":               {[]string{"192.0.2.1", "::ffff:0.0.0.0"}, "[192.0.2.1]", true},
+		"IPv6":                 {[]string{"2001:db8::1", "::"}, "[2001:db8::1]", true},
+		"loopback":             {[]string{"192.0.2.1", "127.0.0.1", "127.0.0.1"}, "[192.0.2.1]", true},
+		"from the start":       {[]string{"0.0.0.0"}, "[]", true},
+		"this host's own name": {[]string{"127.0.1.1", "127.0.1.1"}, "[127.0.1.1]", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var log strings.Builder
+			var c Cache
+			for _, answer := range tt.answers {
+				c.Lookup = func(context.Context, string, string) ([]netip.Addr, error) {
+					return []netip.Addr{netip.MustParseAddr(answer)}, nil
+				}
+				c.Refresh(t.Context(), "ip", []string{"www"}, slog.New(slog.NewTextHandler(&log, nil)))
+			}
+			require.Equal(t, tt.want, fmt.Sprint(c.Addrs("www")))
+			require.Equal(t, tt.isBlocked, strings.Contains(log.String(), "name=www"))
+		})
+	}
 }
