@@ -49,7 +49,7 @@ func openDirect(host reports.TransportConfig) (reports.Transport, error) {
 	}
 	d.Broadcaster, err = reports.NewBroadcaster(reports.BroadcasterConfig{
 		Table:  host.Table,
-		Conn:   conn,
+		Conn:   reports.NewSource(own).Wrap(conn),
 		To:     d.targets(),
 		Period: host.Period,
 		Keys:   host.Keys,
@@ -79,9 +79,7 @@ func (d *direct) targets() []netip.AddrPort {
 	list := slices.Clone(d.addrs)
 	for _, name := range d.names {
 		for _, a := range d.resolver.Addrs(name) {
-			if !a.IsUnspecified() {
-				list = append(list, netip.AddrPortFrom(a, d.host.Addr.Port()))
-			}
+			list = append(list, netip.AddrPortFrom(a, d.host.Addr.Port()))
 		}
 	}
 	return resolve.Targets(list, d.host.Addr)

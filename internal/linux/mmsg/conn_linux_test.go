@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -105,4 +106,17 @@ func TestCatchUpEndsAPauseAndAFloodEndsAll(t *testing.T) {
 	catchUp()
 	send()
 	require.Eventually(t, func() bool { return handled.Load() == 1 }, time.Minute, time.Millisecond)
+}
+
+func TestControlMessageSetsTheSource(t *testing.T) {
+	source := netip.MustParseAddr("127.0.0.9")
+	for _, network := range []string{"udp4", "udp"} {
+		c, self, _ := listen(t, network, 0)
+		c.Control = func(netip.Addr) []byte { return unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: source.As4()}) }
+		_, err := c.WriteToUDPAddrPort(nil, self)
+		require.NoError(t, err)
+		_, from, err := c.ReadFromUDPAddrPort(make([]byte, 1))
+		require.NoError(t, err)
+		require.Equal(t, source, from.Addr().Unmap())
+	}
 }
