@@ -6,6 +6,10 @@ import "time"
 // 27 s by default, so that clients have their resets within 30 s.
 const DeadPeriods = 54
 
+// rejoinTime is how long a host that has left may take to return with its connections. A program without a node must
+// leave and join again to change its keys or services.
+const rejoinTime = 3 * time.Second
+
 // A change is large if a count has moved by at least this many connections and by this
 // share. Smaller changes wait for the next regular report.
 const (
