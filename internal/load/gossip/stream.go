@@ -69,7 +69,7 @@ const (
 )
 
 // membersPerHost is how many members there may be for each host: memberlist keeps dead members for
-// some time, and a restarted host is a new member.
+// some time, and a host at a new address is a new member.
 const membersPerHost = 4
 
 // errTooLong is logged, since the cluster may really be that large.
