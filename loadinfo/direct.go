@@ -43,13 +43,17 @@ func openDirect(host reports.TransportConfig) (reports.Transport, error) {
 		}
 		d.addrs = []netip.AddrPort{netip.AddrPortFrom(resolve.BroadcastOf(own), host.Addr.Port())}
 	}
+	source, err := reports.NewSource(own)
+	if err != nil {
+		return nil, fmt.Errorf("loadinfo: %w", err)
+	}
 	conn, err := reports.Listen(netip.AddrPortFrom(listenAddrFor(own), host.Addr.Port()))
 	if err != nil {
 		return nil, err
 	}
 	d.Broadcaster, err = reports.NewBroadcaster(reports.BroadcasterConfig{
 		Table:  host.Table,
-		Conn:   reports.NewSource(own).Wrap(conn),
+		Conn:   source.Wrap(conn),
 		To:     d.targets(),
 		Period: host.Period,
 		Keys:   host.Keys,

@@ -1,6 +1,7 @@
 package reports
 
 import (
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -16,15 +17,18 @@ type Source struct {
 }
 
 // NewSource returns the Source of a host with this node address, in the network namespace of the calling thread.
-func NewSource(node netip.Addr) Source {
+func NewSource(node netip.Addr) (Source, error) {
 	s := Source{node: node}
-	addrs, _ := net.InterfaceAddrs() // without them, all reports leave from the node address
+	addrs, err := net.InterfaceAddrs()
+	if err != nil {
+		return s, fmt.Errorf("list this host's addresses: %w", err)
+	}
 	for _, a := range addrs {
 		if p, err := netip.ParsePrefix(a.String()); err == nil && !p.Contains(node) {
 			s.otherNetworks = append(s.otherNetworks, p)
 		}
 	}
-	return s
+	return s, nil
 }
 
 // For returns the source address for a destination, or the zero Addr if the kernel is to choose.

@@ -31,5 +31,7 @@ func TestReportsLeaveFromTheNodeAddress(t *testing.T) {
 	}
 	node := netip.MustParseAddr("127.0.0.9")
 	require.NotEqual(t, node, sourceOf(conn), "the kernel's choice")
-	require.Equal(t, node, sourceOf(NewSource(node).Wrap(conn)))
+	source, err := NewSource(node)
+	require.NoError(t, err)
+	require.Equal(t, node, sourceOf(source.Wrap(conn)))
 }
