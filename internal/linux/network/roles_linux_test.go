@@ -67,6 +67,22 @@ func TestClientsAreFollowed(t *testing.T) {
 	}
 }
 
+func TestAddressWithoutCableIsMissing(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	h.sh(t, "card pub1 10.5.0.1/24")
+	n := h.openWithFrontend(t, nil)
+	all := []netip.Addr{h.Addr4(), netip.MustParseAddr("10.5.0.1")}
+	require.Empty(t, n.MissingAddrs(all))
+	h.sh(t, "ip link set pub1-end down; ip link set eth0 down")
+	require.Equal(t, all[1:], n.MissingAddrs(all), "the peers notice the loss of the node address themselves")
+	require.Empty(t, n.listForeign(all), "a NAT rule that leads there does not lead to a container")
+	h.sh(t, "card pub2 10.5.0.2/24")
+	require.Empty(t, n.MissingAddrs(all), "a second card answers")
+	h.sh(t, "ip link del pub2; ip link set pub1-end up")
+	require.Empty(t, n.MissingAddrs(all))
+}
+
 func TestIPv6NextHopIsAGateway(t *testing.T) {
 	t.Parallel()
 	h := twoInterfaces(t)
