@@ -83,7 +83,7 @@ func checkQdisc(nic netlink.Link) (found bool, err error) {
 }
 
 // listFilters returns the filters on both hooks of an interface. One that is gone has none.
-func listFilters(nl *netlink.Handle, nic netlink.Link) (all []netlink.Filter, err error) {
+func listFilters(nl *network.Handle, nic netlink.Link) (all []netlink.Filter, err error) {
 	for _, parent := range filterParents {
 		filters, err := network.RetryDump(func() ([]netlink.Filter, error) { return nl.FilterList(nic, parent) })
 		if err := ignore(err, unix.ENODEV, unix.ENOENT); err != nil {
@@ -106,7 +106,7 @@ func hasOwnFilter(filters []netlink.Filter, parent uint32) bool {
 }
 
 // isAttached reports whether the programs are still on these hooks of an interface.
-func (progs *programs) isAttached(nl *netlink.Handle, nic netlink.Link, hooks ...ebpf.AttachType) (bool, error) {
+func (progs *programs) isAttached(nl *network.Handle, nic netlink.Link, hooks ...ebpf.AttachType) (bool, error) {
 	if !progs.noTCX {
 		return true, nil // A link does not depend on a qdisc.
 	}
@@ -148,7 +148,7 @@ func choosePriority(filters []netlink.Filter, parent uint32) uint16 {
 }
 
 // addFilter attaches a program as a filter. It replaces the one that an earlier process has left.
-func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType, name string) (detach func() error, err error) {
+func addFilter(nl *network.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType, name string) (detach func() error, err error) {
 	filters, err := listFilters(nl, nic)
 	if err != nil {
 		return nil, err
@@ -183,7 +183,7 @@ func addFilter(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.At
 }
 
 // removeFilter removes a router's filter. The last one goes together with its qdisc, if a router has created that.
-func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error {
+func removeFilter(nl *network.Handle, nic netlink.Link, f netlink.Filter) error {
 	filters, err := listFilters(nl, nic)
 	if err != nil || !hasOwnFilter(filters, f.Attrs().Parent) {
 		return err // If the filter is gone, another program's may have its place.
@@ -195,7 +195,7 @@ func removeFilter(nl *netlink.Handle, nic netlink.Link, f netlink.Filter) error 
 }
 
 // removeFilters removes the filters that routers have left, except those with the names.
-func removeFilters(nl *netlink.Handle, except []string) error {
+func removeFilters(nl *network.Handle, except []string) error {
 	links, err := network.RetryDump(nl.LinkList)
 	errs := []error{err}
 	for _, l := range links {
