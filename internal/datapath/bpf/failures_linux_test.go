@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // Whichever system call fails, the caller learns of it, and nothing is left half set up.
@@ -219,7 +220,7 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	for in := range lab.Injections(t) {
 		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersDir(), 0o700)))
 		r.requireReported(in, func() error {
-			p, err := openPins(r.host.Netlink(), &r.config)
+			p, err := openPins(&network.Handle{Handle: r.host.Netlink()}, &r.config)
 			return errors.Join(err, p.close())
 		}, "removeOrphans")
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // newFilterRig returns a started rig that has tc filters. Clients come by eth0, and by eth1, which has no address. Replies
@@ -45,7 +46,7 @@ func (r *rig) linkNamed(name string) netlink.Link {
 
 // ownFilters returns the router's filters on an interface.
 func (r *rig) ownFilters(name string) []netlink.Filter {
-	filters, err := listFilters(r.host.Netlink(), r.linkNamed(name))
+	filters, err := listFilters(&network.Handle{Handle: r.host.Netlink()}, r.linkNamed(name))
 	require.NoError(r.t, err)
 	return slices.DeleteFunc(filters, func(f netlink.Filter) bool { return !isOwnFilter(f) })
 }
@@ -137,7 +138,7 @@ func TestCloseLeavesFilterThatHasTakenThePlace(t *testing.T) {
 		require.NoError(t, r.host.Netlink().FilterReplace(other))
 	}
 	require.NoError(t, r.Close())
-	filters, err := listFilters(r.host.Netlink(), r.linkNamed("eth0"))
+	filters, err := listFilters(&network.Handle{Handle: r.host.Netlink()}, r.linkNamed("eth0"))
 	require.NoError(t, err)
 	require.Len(t, filters, 2)
 }
