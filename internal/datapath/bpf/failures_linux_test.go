@@ -45,6 +45,7 @@ func TestFailuresOfStart(t *testing.T) {
 	for in := range lab.Injections(t) {
 		n := newUnopened(t, r.host, cfg)
 		require.NoError(t, r.host.Do(n.findInterfaces))
+		require.NoError(t, r.host.Do(n.openGate))
 		r.requireReported(in, func() error {
 			if err := n.loadPrograms(); err != nil {
 				return err
