@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // isProxied reports whether a standby forwards a machine's frontend.
@@ -80,6 +81,62 @@ func TestBootingHostMovesItsAddressBeforeItReports(t *testing.T) {
 				if tt.startTime == providerTime {
 					require.True(t, wasForwarded.Load())
 				}
+			})
+		})
+	}
+}
+
+// A host is cut off until a peer has moved its address. The provider then takes its time to move the address back.
+func TestStandbyForwardsUntilTheAddressHasMoved(t *testing.T) {
+	for name, providerTime := range map[string]time.Duration{"at once": 0, "slowly": 20 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			logtest.Expect(t, logtest.Outage)
+			synctest.Test(t, func(t *testing.T) {
+				c := newTestbed(t, 3)
+				c.isRouted = true
+				owner := c.machines[0]
+				c.configure = func(m *machine, cfg *node.Config) {
+					cfg.MoveAddr = func(ctx context.Context, a netip.Addr) error {
+						if m == owner && !m.receives(a) && !cadence.Sleep(ctx, providerTime) {
+							return ctx.Err()
+						}
+						c.routeTo(m, a, true)
+						return nil
+					}
+				}
+				var failures []string
+				var wasTaken, isBack bool
+				var redirected int
+				var longestPause time.Duration
+				c.run(func() {
+					time.Sleep(5 * time.Second)
+					for range 12 {
+						c.open(owner, 'e')
+					}
+					time.Sleep(2 * time.Second)
+					c.fault.Store(&event{Kind: linkLost, Host: owner.number})
+					time.Sleep(6 * time.Second)
+					wasTaken = !owner.receives(owner.frontend)
+					c.fault.Store(nil)
+					time.Sleep(providerTime / 2)
+					c.open(owner, 'e') // it begins at the standby
+					time.Sleep(providerTime/2 + 40*time.Second)
+					isBack = owner.receives(owner.frontend)
+					failures = c.listFailures()
+					for _, s := range c.sessions {
+						s.mu.Lock()
+						if s.by != owner {
+							redirected++
+							longestPause = max(longestPause, s.gap)
+						}
+						s.mu.Unlock()
+					}
+				})
+				require.True(t, wasTaken)
+				require.True(t, isBack)
+				require.Positive(t, redirected)
+				require.Empty(t, failures, c.log.text.String())
+				require.Less(t, longestPause, 10*time.Second, "redirected connections must not wait for the provider")
 			})
 		})
 	}

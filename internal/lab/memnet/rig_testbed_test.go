@@ -34,6 +34,7 @@ type testbed struct {
 	busy     atomic.Bool           // kernels fail to list their connections
 
 	configure func(*machine, *node.Config) // changes the routers' configurations, unless it is nil
+	isRouted  bool                         // addresses are floating: only routeTo moves them, and no announcement
 
 	mu sync.Mutex // held while an address moves
 }
@@ -153,6 +154,9 @@ func (m *machine) SetProxied(addrs []netip.Addr) error {
 	before := m.proxied
 	m.proxied = slices.Clone(addrs)
 	m.mu.Unlock()
+	if m.isRouted {
+		return nil
+	}
 	for _, a := range addrs {
 		if !slices.Contains(before, a) && !m.isLinkDown(m) {
 			m.routeTo(m, a, true)
@@ -173,7 +177,7 @@ func (m *machine) SetProxied(addrs []netip.Addr) error {
 // Announce implements network.Stack.
 func (m *machine) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
-		if !m.isLinkDown(m) {
+		if !m.isLinkDown(m) && !m.isRouted {
 			m.routeTo(m, a, true)
 		}
 	}

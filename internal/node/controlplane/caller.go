@@ -73,6 +73,7 @@ func (c *caller) performRequest(ctx context.Context, request cluster.Request, ho
 		e.IsSlow = errors.Is(err, rpc.ErrUnderWay)
 		e.Records = response.Records
 		e.Hears = response.Hears
+		e.Reclaiming = response.Reclaiming
 	case cluster.QueryFlows:
 		gone, e.OK = c.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:

@@ -89,6 +89,7 @@ func (m *membership) step(st *loopState, events []cluster.Event) *cluster.Output
 		Events:        events,
 		Lossy:         m.prober.Results().ListLossy(),
 		Joining:       st.joining,
+		Moving:        m.standby.IsMoving(st.own),
 		Frontends:     st.own.Addrs(),
 		LostAddrs:     st.own.Lost,
 		Yielded:       slices.Concat(m.network.YieldedAddrs(), st.applied.Refused),

@@ -117,6 +117,8 @@ type syncResponse struct {
 	Records []cluster.Record `json:"records"`
 	// Hears says whether the responder still hears the hosts of the request's records, as far as it can tell.
 	Hears map[string]bool `json:"hears,omitempty"`
+	// Reclaiming says that the responder has yet to move its floating addresses back.
+	Reclaiming bool `json:"reclaiming,omitzero"`
 }
 
 func (r *responder) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
@@ -140,6 +142,7 @@ func (r *responder) serveSync(ctx context.Context, _ string, request syncRequest
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Hears = out.Hears(request.Records, now)
+	response.Reclaiming = out.Reclaiming
 	return response, err
 }
 
