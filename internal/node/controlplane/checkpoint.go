@@ -3,6 +3,7 @@ package controlplane
 import (
 	"encoding/json"
 	"log/slog"
+	"net/netip"
 	"reflect"
 	"slices"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
@@ -23,6 +25,24 @@ type checkpoint struct {
 	// Endpoints are the protocols, addresses and ports of the router's services. The kernel has tracked only the flows
 	// to these. A UDP service is left out while the router learns its sessions after a reload.
 	Endpoints []dpr.Service `json:"endpoints"`
+	// DefaultID is the ID by which the peers know this host at Addr. Both are zero if the ID was configured.
+	DefaultID string     `json:"default_id,omitempty"`
+	Addr      netip.Addr `json:"addr,omitzero"`
+}
+
+// InheritedID returns the ID with which a node is to start on a machine. Peers know the open connections and the bound clients
+// by it, so a default ID lasts as long as the state in the kernel, even if the host is renamed.
+func InheritedID(m platform.Machine, sp *spec.Spec) string {
+	reader, canRead := m.(platform.CheckpointReader)
+	if !canRead || !sp.HasDefaultID || !sp.KeepsState() {
+		return sp.ID
+	}
+	last := decodeCheckpoint(sp.Cluster, reader.ReadCheckpoint(sp), slog.New(slog.DiscardHandler)) // the router warns
+	// A clone that was refused for its name has no peer, and must be able to take another.
+	if len(last.Records) == 0 || last.Addr != sp.Addr || last.DefaultID == "" {
+		return sp.ID
+	}
+	return last.DefaultID
 }
 
 // A checkpointer keeps the checkpoint up to date, for the datapath's next state.
@@ -35,11 +55,15 @@ type checkpointer struct {
 }
 
 // update encodes the checkpoint again if that is due, or if the endpoints have changed.
-func (c *checkpointer) update(name string, out *cluster.Output, endpoints []dpr.Service) {
+func (c *checkpointer) update(host *spec.Identity, out *cluster.Output, endpoints []dpr.Service) {
 	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
 		return
 	}
-	saved := checkpoint{Cluster: name, Written: out.Now, Records: out.Records(out.Now), Endpoints: endpoints}
+	saved := checkpoint{Cluster: host.Cluster, Written: out.Now, Records: out.Records(out.Now), Endpoints: endpoints}
+	if host.HasDefaultID {
+		saved.DefaultID = host.ID
+		saved.Addr = host.Addr
+	}
 	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
 	*c = checkpointer{text: text, endpoints: endpoints, hasTakeover: len(takeover.Owners(out)) > 0}
 }

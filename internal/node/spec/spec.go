@@ -36,7 +36,7 @@ type Source func(old *Spec) (*Spec, error)
 // An Identity is how the peers know this host. The reports, the tunnel and the control channel all use it.
 type Identity struct {
 	ID, Cluster  string
-	HasDefaultID bool // ID is the hostname, as it was when the node started
+	HasDefaultID bool // ID is the hostname, as it was when the node or an earlier one started
 	Addr         netip.Addr
 	AddrErr      error // why no address was found, so that Addr is a loopback address
 	TunnelPort   uint16

@@ -84,6 +84,7 @@ type Options struct {
 // must be the one that has made the first specification.
 func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Options) (*Supervisor, error) {
 	sp := new(*first)
+	sp.ID = controlplane.InheritedID(m, first)
 	sp.PausesTakeovers = options.PausesTakeovers
 	s := &Supervisor{
 		machine:      m,
@@ -95,6 +96,10 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	s.drains.Store(&options.Drains)
 	s.inspector = inspect.New(sp.ID, s.programCalls.Logger(sp.Logger), s.findSource)
 	sp.Logger = s.inspector.Log
+	if sp.ID != first.ID {
+		sp.Logger.Info("this host was renamed, and keeps its former name as its ID, so that its connections go on: "+
+			"the new name counts after a reboot, or if it is set as the ID", "id", sp.ID, "hostname", first.ID)
+	}
 	s.spec.Store(sp)
 	r, err := s.openRouter() // on the caller's thread, which decides the network namespace
 	if sp.RequireRouter && errors.Is(err, platform.ErrRouterRunning) && s.awaitDyingRouter() {
