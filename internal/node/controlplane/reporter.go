@@ -3,6 +3,7 @@ package controlplane
 import (
 	"log/slog"
 	"maps"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
 	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/util/ratelimit"
 )
@@ -58,6 +60,8 @@ type hostFacts struct {
 	isTableFull   bool // the NAT table is full
 	isBlocked     bool // no packets reach the router; the datapath logs this itself
 	isBridged     bool // a frontend is on a bridge, so clients on its network may be this host's guests
+	// inside is reports.Report.Inside, followed by zeros. It is an array so that facts can be compared.
+	inside [reports.MaxInside]netip.Prefix
 }
 
 // observe returns the present facts, and logs how they differ from those of the state. It also warns of tables that fill,
@@ -72,6 +76,7 @@ func (r *reporter) observe(st *loopState) hostFacts {
 		isBlocked:   stats.Blocked != "",
 		isBridged:   r.network.HasBridge(),
 	}
+	copy(facts.inside[:], r.listInside(st.spec.OwnReport().Node.Addr(), facts.own))
 	if r.checkPrivileges != nil {
 		facts.privilegeLoss = r.checkPrivileges()
 	}
@@ -93,6 +98,13 @@ func (r *reporter) observe(st *loopState) hostFacts {
 	return facts
 }
 
+// listInside returns the clients that peers must not redirect here. It leaves out the addresses that they know anyway.
+func (r *reporter) listInside(node netip.Addr, own *frontends.Own) []netip.Prefix {
+	known := slices.Concat(own.Reportable(), []netip.Addr{node})
+	isKnown := func(p netip.Prefix) bool { return p.IsSingleIP() && subnet.Covered(known, p.Addr()) }
+	return subnet.Summarize(slices.DeleteFunc(slices.Clone(r.network.Inside()), isKnown), reports.MaxInside)
+}
+
 // report replaces this host's entry in the load table. It also gives the notifier the services of the specification.
 func (r *reporter) report(st *loopState) error {
 	sp := st.spec
@@ -100,6 +112,7 @@ func (r *reporter) report(st *loopState) error {
 	self.Incarnation = r.incarnation
 	self.State = st.reportedState()
 	self.Frontends = st.own.Reportable()
+	self.Inside = slices.DeleteFunc(slices.Clone(st.inside[:]), func(p netip.Prefix) bool { return !p.IsValid() })
 	self.NoTakeover = st.noTakeover != ""
 	for i := range self.Services {
 		service := &self.Services[i]

@@ -1,0 +1,136 @@
+package network
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+	"syscall"
+
+	"github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/gateway"
+)
+
+// maxListedRoutes is how many routes of each family Inside reads. A host may have a million.
+const maxListedRoutes = 8192
+
+// Inside implements Stack. While Watch runs, it asks the kernel only after a change.
+func (h *Host) Inside() []netip.Prefix {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.cache.knowsInside && h.cache.watching || h.cacheOwnAddrs() != nil {
+		return h.cache.inside
+	}
+	var inside []netip.Prefix
+	for a, index := range h.cache.own {
+		if !a.IsGlobalUnicast() {
+			continue
+		}
+		inside = append(inside, netip.PrefixFrom(a, a.BitLen()))
+		// These networks have routes, too, which a long table may hide.
+		if network := h.cache.prefixes[a].Masked(); h.isBehind(network, index, netip.Addr{}) {
+			inside = append(inside, network)
+		}
+	}
+	for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} {
+		err := h.readFirstRoutes(family, func(route syscall.NetlinkMessage) {
+			if network, isBehind := h.parseRouteBehind(route); isBehind {
+				inside = append(inside, network)
+			}
+		})
+		if err != nil {
+			return h.cache.inside // the next call tries again
+		}
+	}
+	h.cache.inside = inside
+	h.cache.knowsInside = true
+	return inside
+}
+
+// isBehind reports whether a route leads to a network behind this host: it ends on an interface that is not for clients or
+// peers, or it leaves by one on which replies are not translated. nextHop is zero if the route has none. The caller holds mu.
+func (h *Host) isBehind(network netip.Prefix, index int, nextHop netip.Addr) bool {
+	isCaptured := slices.Contains(*h.indexes.Load(), index)
+	if isCaptured || index == 0 || index == h.loopback || network.Bits() <= gateway.MaxDefaultBits {
+		return false
+	}
+	// A second card on the hosts' own network leads to no other clients than the first.
+	isOwnNetwork := network.Contains(h.cfg.Node) || slices.ContainsFunc(h.cfg.Frontends, network.Contains)
+	if isOwnNetwork || !network.Addr().IsGlobalUnicast() {
+		return false
+	}
+	_, isOwn := h.cache.prefixes[nextHop] // Cilium routes its pods through an address of the host.
+	return !nextHop.IsValid() || isOwn || !slices.Contains(h.cache.indexes, index)
+}
+
+// parseRouteBehind returns the network of a message about a route of the main table, if isBehind holds for it. The caller
+// holds mu.
+func (h *Host) parseRouteBehind(msg syscall.NetlinkMessage) (network netip.Prefix, isBehind bool) {
+	if msg.Header.Type != unix.RTM_NEWROUTE && msg.Header.Type != unix.RTM_DELROUTE {
+		return network, false
+	}
+	route := nl.DeserializeRtMsg(msg.Data)
+	attrs, err := syscall.ParseNetlinkRouteAttr(&msg)
+	if err != nil || route.Table != unix.RT_TABLE_MAIN || route.Type != unix.RTN_UNICAST || route.Flags&unix.RTM_F_CLONED != 0 {
+		return network, false
+	}
+	var destination, nextHop netip.Addr
+	var index int
+	for _, a := range attrs {
+		switch a.Attr.Type {
+		case unix.RTA_DST:
+			destination, _ = netip.AddrFromSlice(a.Value)
+		case unix.RTA_GATEWAY:
+			nextHop, _ = netip.AddrFromSlice(a.Value)
+		case unix.RTA_VIA:
+			const familyLen = 2
+			nextHop, _ = netip.AddrFromSlice(a.Value[familyLen:])
+		case unix.RTA_OIF:
+			index = int(nl.NativeEndian().Uint32(a.Value))
+		}
+	}
+	network = netip.PrefixFrom(destination, int(route.Dst_len))
+	return network, h.isBehind(network, index, nextHop)
+}
+
+// changesInside reports whether a notification may change the result of Inside. The caller holds mu.
+func (h *Host) changesInside(msg syscall.NetlinkMessage) bool {
+	_, isBehind := h.parseRouteBehind(msg)
+	return isBehind || msg.Header.Type == unix.RTM_DELLINK // The kernel removes that interface's IPv4 routes silently.
+}
+
+// readFirstRoutes passes about maxListedRoutes routes to visit. It has a socket of its own, since only closing that ends a
+// listing early. The library would read on.
+func (h *Host) readFirstRoutes(family uint8, visit func(syscall.NetlinkMessage)) error {
+	var socket *nl.NetlinkSocket
+	if err := h.InNamespace(func() (err error) {
+		socket, err = nl.Subscribe(unix.NETLINK_ROUTE)
+		return err
+	}); err != nil {
+		return err
+	}
+	defer socket.Close()
+	request := nl.NewNetlinkRequest(unix.RTM_GETROUTE, unix.NLM_F_DUMP)
+	request.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: family}})
+	if err := socket.Send(request); err != nil {
+		return err
+	}
+	for n := 0; n < maxListedRoutes; {
+		messages, _, err := socket.Receive()
+		if err != nil {
+			return err
+		}
+		for _, msg := range messages {
+			switch msg.Header.Type {
+			case unix.NLMSG_DONE:
+				return nil
+			case unix.NLMSG_ERROR:
+				return errors.New("the kernel lists no routes")
+			}
+			visit(msg)
+		}
+		n += len(messages)
+	}
+	return nil
+}
