@@ -222,3 +222,29 @@ func TestSocketOfATranslatedFlowKeepsNoOtherClientHere(t *testing.T) {
 	x.choose("h2")
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
 }
+
+// A peer that has missed a connection's reset still lists it, although its client has dialled again from the same port.
+func TestSyncTakesNoConnectionFromTheKernel(t *testing.T) {
+	for socket, isRedirected := range map[control.SocketState]bool{control.SocketOpen: false, control.SocketOpening: true, control.SocketGone: true} {
+		x := newSteeredFixture(t)
+		c := x.plan(direct, clientPort(1))
+		c.inner = c.outer
+		c.setSocket(socket)
+		listed := dpr.Flow{Proto: dpr.TCP, FlowKey: c.outer, State: flowstate.Established, Peer: "h2"}
+		require.True(t, x.Control().MergeFlow(listed, control.LaterSync, x.now))
+		require.Equal(t, isRedirected, len(x.kernel.claims) == 1, socket)
+	}
+}
+
+// A router that stops forgets the connections that have ended, while its engine still gets SYNs.
+func TestForgettingAnEndedConnectionSparesTheNext(t *testing.T) {
+	x := newSteeredFixture(t)
+	x.choose("h2")
+	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
+	f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: "h2", State: flowstate.Closed}
+	x.ForgetFlow(f)
+	require.Len(t, x.kernel.claims, 1)
+	f.State = flowstate.Embryonic
+	x.ForgetFlow(f)
+	require.Empty(t, x.kernel.claims)
+}
