@@ -1,0 +1,65 @@
+package steer
+
+import (
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
+)
+
+// A flowtable forwards the packets of a connection past all hooks. The replies of a container would leave untranslated,
+// and no rule of ours can keep a connection out of it.
+
+const flowtableHazard = `this host takes no redirected clients, since a rule with "flow add" would let a container's replies pass the router by: ` +
+	`exempt the ports of all services in that rule, as in "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast", or use the BPF datapath`
+
+// MayOffloadReplies reports whether a flowtable may take the connections of a server in a container. The host must then
+// serve no redirected clients. Open and Run find that out.
+func (d *Device) MayOffloadReplies() bool { return d.mayOffload.Load() }
+
+// inspectFlowtables looks for rules that fill a flowtable whatever the port is, on a host that translates destinations.
+// After an error the last result stays. The caller holds mu.
+func (d *Device) inspectFlowtables() error {
+	all := make([]byte, nftHeaderLen)
+	flowtables, err := d.nft.dump(nftKind(unix.NFT_MSG_GETFLOWTABLE), all)
+	var rules [][]byte
+	if len(flowtables) > 0 {
+		rules, err = d.nft.dump(nftKind(unix.NFT_MSG_GETRULE), all)
+	}
+	if err != nil {
+		return err
+	}
+	var offloads, translates bool
+	for _, rule := range rules {
+		traits := readRule(rule)
+		offloads = offloads || traits.offloads && !traits.readsPort
+		translates = translates || traits.translates
+	}
+	d.mayOffload.Store(offloads && (translates || d.legacy.mayExist()))
+	return nil
+}
+
+type ruleTraits struct {
+	offloads   bool // it adds to a flowtable
+	readsPort  bool // it depends on the port that the client has dialled
+	translates bool // it changes destinations
+}
+
+func readRule(rule []byte) (traits ruleTraits) {
+	for _, e := range nlconn.Attrs(nlconn.Find(rule[nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS)) {
+		field := func(kind uint16) []byte { return nlconn.Find(e, unix.NFTA_EXPR_DATA, kind) }
+		has := func(kind uint16, value uint32) bool { return slices.Equal(field(kind), big.AppendUint32(nil, value)) }
+		switch unix.ByteSliceToString(nlconn.Find(e, unix.NFTA_EXPR_NAME)) {
+		case "flow_offload":
+			traits.offloads = true
+		case "ct":
+			traits.readsPort = traits.readsPort || has(unix.NFTA_CT_KEY, unix.NFT_CT_PROTO_DST)
+		case "nat":
+			traits.translates = traits.translates || has(unix.NFTA_NAT_TYPE, unix.NFT_NAT_DNAT)
+		case "target":
+			traits.translates = traits.translates || unix.ByteSliceToString(field(unix.NFTA_TARGET_NAME)) == "DNAT"
+		}
+	}
+	return traits
+}

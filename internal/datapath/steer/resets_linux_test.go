@@ -1,0 +1,62 @@
+package steer
+
+import (
+	"testing"
+
+	"github.com/google/nftables"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+)
+
+// passes reports whether a packet gets to the other host's stack.
+func (r *testbed) passes(t *testing.T, from *lab.Host, packet []byte) bool {
+	t.Helper()
+	f, _ := r.send(t, from, packet)
+	return f == stack || f == both
+}
+
+func TestResetsWaitWhileTablesAreMissing(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	expect := func(wantResets bool) {
+		t.Helper()
+		for _, a := range []addrs{v4, v6} {
+			client := at(a.client, 30000)
+			for port, want := range map[uint16]bool{79: true, 80: wantResets, 82: wantResets, 83: true} {
+				server := at(a.own, port)
+				require.Equal(t, want, r.passes(t, r.server, r.tcp(server, client, dprtest.RST)), "from %v", server)
+				require.Equal(t, want, r.passes(t, r.client, r.tcp(client, server, dprtest.RST)), "to %v", server)
+				require.True(t, r.passes(t, r.server, r.tcp(server, client, dprtest.ACK)), "a host without a router must serve")
+			}
+			require.True(t, r.passes(t, r.server, r.tcp(at(a.unknown, 80), client, dprtest.RST)), "from no service's address")
+		}
+	}
+	expect(true)
+	func() {
+		r.mu.Lock() // The repair waits.
+		defer r.mu.Unlock()
+		require.NoError(t, r.server.Do(func() error {
+			c := new(nftables.Conn)
+			c.FlushRuleset()
+			return c.Flush()
+		}))
+		expect(false)
+	}()
+	require.Eventually(t, func() bool { return r.logged("was recreated") > 0 }, timeout, tick)
+	expect(true)
+}
+
+// A segment that has left untranslated is reset a round trip later, when the tables are back.
+func TestResetOfAnInnerTupleIsDropped(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	eachFamily(t, func(t *testing.T, a addrs) {
+		client, server := at(a.client, 30000), at(a.own, 80)
+		require.True(t, r.passes(t, r.client, r.tcp(client, server, dprtest.RST)))
+		require.True(t, r.Add(Tuple{Proto: dpr.TCP, Src: server, Dst: client}, 0))
+		require.False(t, r.passes(t, r.client, r.tcp(client, server, dprtest.RST)))
+	})
+}
