@@ -11,6 +11,8 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // A BPF file system has no plain files, so the checkpoint is an array that no program uses. Its entries, joined,
@@ -48,6 +50,17 @@ func (dp *Datapath) restoreCheckpoint() error {
 	// Only the first Apply tells whether the checkpoint is still needed. A start that fails earlier must leave it.
 	dp.state.KeepsCheckpoint = checkpoint != nil
 	return wrap(ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
+}
+
+// setFirstEndpoints captures the configured services, and the former ones of the inherited checkpoint if there is room.
+func (dp *Datapath) setFirstEndpoints() error {
+	if dp.cfg.WithFormer != nil {
+		all := datapath.State{Services: dp.cfg.WithFormer(dp.checkpoints.inherited)}
+		if dp.progs.checkRoom(&all) == nil {
+			dp.state.Services = all.Services
+		}
+	}
+	return dp.setEndpoints(dp.state.Services, dp.state.Holds)
 }
 
 // saveCheckpoint replaces the pinned checkpoint, unless it is the same. Whenever the process is killed, the old one

@@ -17,14 +17,11 @@ import (
 
 // A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
 // hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
-// That router may be of another release, so the names in JSON must not change. These include the fields of dpr.Service.
+// That router may be of another release, so the names in JSON must not change.
 type checkpoint struct {
-	Cluster string           `json:"cluster"`
+	spec.Legacy
 	Written time.Time        `json:"written"`
 	Records []cluster.Record `json:"records"`
-	// Endpoints are the protocols, addresses and ports of the router's services. The kernel has tracked only the flows
-	// to these. A UDP service is left out while the router learns its sessions after a reload.
-	Endpoints []dpr.Service `json:"endpoints"`
 	// DefaultID is the ID by which the peers know this host at Addr. Both are zero if the ID was configured.
 	DefaultID string     `json:"default_id,omitempty"`
 	Addr      netip.Addr `json:"addr,omitzero"`
@@ -59,7 +56,7 @@ func (c *checkpointer) update(host *spec.Identity, out *cluster.Output, endpoint
 	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
 		return
 	}
-	saved := checkpoint{Cluster: host.Cluster, Written: out.Now, Records: out.Records(out.Now), Endpoints: endpoints}
+	saved := checkpoint{Legacy: spec.Legacy{Cluster: host.Cluster, Endpoints: endpoints}, Written: out.Now, Records: out.Records(out.Now)}
 	if host.HasDefaultID {
 		saved.DefaultID = host.ID
 		saved.Addr = host.Addr

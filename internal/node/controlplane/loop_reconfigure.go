@@ -67,6 +67,22 @@ func (l *loop) reconfigure(sp *spec.Spec) error {
 	return nil
 }
 
+// applyFirstSpec applies a router's first specification, beside the former services that it inherits. These must not keep
+// the router from starting, as they would if there were too many services or addresses with them.
+func (l *loop) applyFirstSpec(sp *spec.Spec, former []spec.Service) error {
+	if len(former) > 0 {
+		first := revision{spec: sp, formerServices: former, udpCountedAt: time.Now().Add(sp.Timeouts.WithDefaults().UDP)}
+		l.parts.Network.SetFrontends(first.frontendAddrs())
+		err := l.applySpec(first)
+		if err == nil {
+			return nil
+		}
+		l.firstSpec.Logger.Warn("cannot keep the removed services, so their remaining connections end", "err", err)
+		l.parts.Network.SetFrontends(sp.FrontendAddrs(nil))
+	}
+	return l.applySpec(revision{spec: sp})
+}
+
 // replaceSpec applies the next specification, and rebuilds the pickers. If any part rejects the next
 // specification, it applies the old one again, and returns the error.
 func (l *loop) replaceSpec(old, next revision) error {
@@ -110,7 +126,7 @@ func (l *loop) applySpec(next revision) (err error) {
 	if draft.applied, err = l.wireDraft(&draft, wiring.Peers); err != nil {
 		return err
 	}
-	if err := l.attachCounters(sp); err != nil {
+	if err := l.attachCounters(slices.Concat(sp.Services, next.formerServices)); err != nil {
 		return err
 	}
 	if err := l.engine.SetTimeouts(sp.Timeouts); err != nil {
@@ -132,8 +148,8 @@ func (l *loop) applySpec(next revision) (err error) {
 
 // attachCounters gives the engine the datapath's connection counters of each service. If the datapath has none for a
 // service, the engine counts that service's connections itself.
-func (l *loop) attachCounters(sp *spec.Spec) error {
-	for _, service := range sp.Services {
+func (l *loop) attachCounters(services []spec.Service) error {
+	for _, service := range services {
 		sockets := l.parts.Datapath.Sockets(service.Name)
 		if sockets.Live == nil {
 			continue
@@ -162,7 +178,7 @@ func (l *loop) dropUnused() {
 		return
 	}
 	l.engine.Control().Load.Refresh(time.Now())
-	isUnused := func(s spec.Service) bool { return !l.hasConns(s.Name) }
+	isUnused := func(s spec.Service) bool { return !l.isInUse(&old, &s) }
 	next := old
 	next.formerServices = slices.DeleteFunc(slices.Clone(old.formerServices), isUnused)
 	if len(next.formerServices) == len(old.formerServices) {
@@ -176,7 +192,7 @@ func (l *loop) dropUnused() {
 // nextRevision returns what replaces old when a specification takes effect. A service that loses an address or a port while
 // it has connections is kept in formerServices.
 func (c *components) nextRevision(old revision, sp *spec.Spec) revision {
-	next := revision{spec: sp, reconfiguredAt: time.Now(), directSince: old.directSince}
+	next := revision{spec: sp, reconfiguredAt: time.Now(), directSince: old.directSince, udpCountedAt: old.udpCountedAt}
 	if !maps.EqualFunc(listDirect(sp), listDirect(old.spec), slices.Equal) {
 		next.directSince = time.Now().Add(rolloutTime)
 	}
@@ -184,7 +200,7 @@ func (c *components) nextRevision(old revision, sp *spec.Spec) revision {
 	c.engine.Control().Load.Refresh(time.Now())
 	for _, was := range slices.Concat(old.formerServices, old.spec.Services) {
 		losesEndpoints := len(was.EndpointsNotIn(next.endpoints())) > 0
-		if losesEndpoints && c.hasConns(was.Name) {
+		if losesEndpoints && c.isInUse(&old, &was) {
 			next.formerServices = append(next.formerServices, was)
 		}
 	}
@@ -241,6 +257,12 @@ func (c *components) validateReplacement(was, next *spec.Service, st *loopState)
 	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d %w:"+
 		" keep the name, or remove the port first and wait until they have ended",
 		next.Name, next.Proto, shared, was.Name, redirected, spec.ErrPortBusy)
+}
+
+// isInUse reports whether a service of a revision has connections, or may have flows that are not counted yet.
+func (c *components) isInUse(r *revision, s *spec.Service) bool {
+	mayLackCounts := s.Proto == dpr.UDP && time.Now().Before(r.udpCountedAt)
+	return mayLackCounts || c.hasConns(s.Name)
 }
 
 // hasConns reports whether the service has connections, served here or by peers.

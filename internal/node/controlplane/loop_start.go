@@ -24,7 +24,7 @@ func (l *loop) prepare() error {
 	summary := l.pickers.Inherit(first, inherited.Endpoints, l.parts.Datapath.InheritedWait)
 	l.publish(func(st *loopState) { st.Summary = summary })
 
-	if err := l.applySpec(revision{spec: first}); err != nil {
+	if err := l.applyFirstSpec(first, first.FormerServices(l.parts.Datapath.InheritedCheckpoint())); err != nil {
 		return err
 	}
 	// The engine gets its constraints before the first packet. Without them it would serve the clients that should wait,

@@ -41,12 +41,16 @@ type loopState struct {
 	noTakeover status.NoTakeover
 }
 
-// A revision is a specification, with what a router must remember of its earlier ones. The next router begins without that.
+// A revision is a specification, with what a router must remember of its earlier ones. The next router gets only
+// the former services, from the checkpoint.
 type revision struct {
 	spec *spec.Spec
 	// formerServices holds earlier versions of services that still have connections. Their endpoints may overlap
 	// those of current services.
 	formerServices []spec.Service
+	// udpCountedAt is when the inherited UDP flows have all sent again or expired. Their serving host counts them only from
+	// their next datagram on. It is zero if the router has inherited no former service.
+	udpCountedAt time.Time
 	// reconfiguredAt is zero before the first Reconfigure.
 	reconfiguredAt time.Time
 	// directSince is the time from which all hosts are assumed to have the present lists in Service.Direct. It is zero

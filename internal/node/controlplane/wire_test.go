@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
@@ -66,8 +67,11 @@ func TestMessagesDoNotChange(t *testing.T) {
 		},
 		"checkpoint": {
 			checkpoint{
-				Cluster: "blue", Written: time.Unix(0, 0).UTC(), Records: records,
-				Endpoints: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: addrs, Removed: true}},
+				Written: time.Unix(0, 0).UTC(), Records: records,
+				Legacy: spec.Legacy{
+					Cluster:   "blue",
+					Endpoints: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: addrs, Removed: true}},
+				},
 			},
 			`{"cluster":"blue","written":"1970-01-01T00:00:00Z","records":[],"endpoints":[
 				{"Name":"web","Proto":6,"Port":80,"PortEnd":81,"Addrs":["192.0.2.1"],"Policy":null,"Removed":true}]}`,

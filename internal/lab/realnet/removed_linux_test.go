@@ -1,0 +1,72 @@
+package realnet
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// A removed service stays until its last flow has ended, whichever router restarts meanwhile. The control is a service
+// that is kept.
+func TestRemovedServiceOutlastsARestart(t *testing.T) {
+	const removedPort, udpPort = 7001, 7002
+	t.Parallel()
+	for _, name := range []string{"userspace=ab", "BPF"} {
+		t.Run(name, func(t *testing.T) {
+			if !ownProcess(t) { // other tests' children would keep the stopped router's TUN open
+				return
+			}
+			w := newWorld(t, name == "BPF", "a", "b")
+			a, b := w.hosts["a"], w.hosts["b"]
+			configs := make(map[*host]node.Config)
+			for h, to := range map[*host]string{a: "b", b: ""} {
+				h.serve(t, port)
+				h.serve(t, removedPort)
+				socket, err := h.ListenPacket("udp", fmt.Sprint(":", udpPort))
+				require.NoError(t, err)
+				t.Cleanup(func() { socket.Close() })
+				go replyWith(socket, h.Name())
+
+				r := h.role(to)
+				r.Pin = lab.PinDir(t)
+				configs[h] = r.config()
+				all := r.config()
+				all.Services = append(all.Services,
+					node.Service{Name: "removed", Port: removedPort, Policy: r.policy()},
+					node.Service{Name: "datagrams", Proto: dpr.UDP, Port: udpPort, Policy: r.policy()})
+				h.open(t, all)
+			}
+			w.await(t)
+			kept := servedBy(t, w.client, a.at(port), "b")
+			remaining := servedBy(t, w.client, a.at(removedPort), "b")
+			session := w.openUDPFlow(t, a.at(udpPort), "b")
+			requireAlive := func(when string) {
+				require.NoError(t, kept.echo(), when)
+				require.NoError(t, remaining.echo(), when)
+				for range 5 {
+					server, err := askUDP(session, limit)
+					require.NoError(t, err, when)
+					require.Equal(t, "b", server, when)
+				}
+			}
+			requireAlive("at first")
+
+			// The entry host learns of the removal by a reload, and the serving host only by its restart.
+			require.NoError(t, a.Do(func() error { return a.node.Reconfigure(configs[a]) }))
+			for _, h := range []*host{a, b} {
+				h.stop()
+				h.open(t, configs[h])
+				w.await(t)
+				time.Sleep(4 * period) // An unused service would be dropped by now.
+				requireAlive("after the restart of " + h.Name())
+			}
+			require.NoError(t, servedBy(t, w.client, a.at(removedPort), "a").Close())
+		})
+	}
+}
