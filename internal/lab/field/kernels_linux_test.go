@@ -162,11 +162,15 @@ func TestGuestBothDatapaths(t *testing.T) {
 // Idle connections outlast the lookups of their sockets.
 func TestGuestFlowtable(t *testing.T) {
 	const untilLookedUp = 45 * time.Second
+	const everything = "meta l4proto tcp flow add @fast"
 	// In user space no packet may skip the hooks. A flowtable on lo gets none, but still marks the entries as offloaded.
-	for _, row := range []struct{ datapath, devices string }{{bpf, "eth0, docker0"}, {userspace, "lo"}} {
+	for _, row := range []struct{ datapath, devices, rule string }{
+		{bpf, "eth0, docker0", everything},
+		{userspace, "lo", "ct original proto-dst != 443 " + everything},
+	} {
 		situation{
 			name: "idle", hosts: 2, noNAT: true,
-			arrange: func(s *site) { useFlowtable(s, row.devices, "meta l4proto tcp flow add @fast") },
+			arrange: func(s *site) { useFlowtable(s, row.devices, row.rule) },
 			play: func(s *site) {
 				s.dialMany(s.host(1), 8, s.hold)
 				s.exchangeOnAll()
@@ -176,6 +180,23 @@ func TestGuestFlowtable(t *testing.T) {
 			},
 		}.runAs(t, row.datapath)
 	}
+
+	situation{
+		name: "not-exempt", hosts: 2, noNAT: true, manual: true,
+		warns:   []string{"flow add", "table-full"},
+		arrange: func(s *site) { useFlowtable(s, "eth0, docker0", everything) },
+		play: func(s *site) {
+			h1, h2 := s.host(1), s.host(2)
+			h1.shell("nft delete table inet shortcut")
+			s.launchRouters()
+			s.awaitRedirect(h2) // It still passes clients on.
+			h1.awaitLine("doctor", "h2", "takes no redirected clients")
+			require.Zero(s.t, s.countRedirects(h1, 8, s.hold))
+			s.exchangeOnAll()
+			h2.shell("nft delete table inet shortcut")
+			s.awaitRedirect(h1)
+		},
+	}.runAs(t, userspace)
 
 	const exemption = "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast" // as in docs/SETUP.md
 	situation{

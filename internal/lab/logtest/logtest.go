@@ -24,8 +24,8 @@ const (
 	Redispatches = "peer-ejected|path-stalled|mode-changed|replies only through this host"
 	// Blocked matches the warning of a router in user space whose own packets do not arrive.
 	Blocked = "no packets reach the router"
-	// Hazards matches the warnings of a router in user space about firewalls and traffic shapers.
-	Hazards = "a firewall that is reloaded|seems to shape traffic"
+	// Hazards matches the warnings of a router in user space about traffic shapers.
+	Hazards = "seems to shape traffic"
 	// ServerDown matches the warning about a server that a test stops, or never starts.
 	ServerDown = "the server does not respond"
 )
