@@ -32,6 +32,13 @@ func RoomToLast(limit int, isSession bool) int {
 // UDPTimeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
 type UDPTimeouts struct{ New, Flow time.Duration }
 
+func (t UDPTimeouts) timeoutOf(state flowstate.State) time.Duration {
+	if state == flowstate.UDPFlow {
+		return t.Flow
+	}
+	return t.New
+}
+
 // UDPFacts are what a table knows about a UDP flow.
 type UDPFacts struct {
 	State flowstate.State
@@ -46,10 +53,7 @@ type UDPFacts struct {
 // Anybody can send datagrams that no server answers. Such a flow keeps its host like any other, as a syslog sender
 // needs. But it costs the server nothing while it is silent.
 func (t UDPTimeouts) Review(f UDPFacts) (_ Action, changesIn time.Duration) {
-	timeout := t.New
-	if f.State == flowstate.UDPFlow {
-		timeout = t.Flow
-	}
+	timeout := t.timeoutOf(f.State)
 	switch {
 	case f.Idle >= timeout:
 		return Expire, 0
@@ -59,6 +63,29 @@ func (t UDPTimeouts) Review(f UDPFacts) (_ Action, changesIn time.Duration) {
 		return Uncount, timeout - f.Idle
 	}
 	return Keep, min(t.New, timeout) - f.Idle
+}
+
+// ReviewTimedOut decides about a redirected flow whose client has been silent for its timeout. The client may only be
+// listening, and the entry host sees no replies. So the flow stays until its serving host reports it gone, or has left
+// several queries in a row unanswered. round is the time since the last review.
+func (t UDPTimeouts) ReviewTimedOut(f UDPFacts, round time.Duration, server *Peer, now time.Duration) Action {
+	const queries = 3
+	patience := max(queries*t.New, unresponsiveAfter)
+	overdue := f.Idle - t.timeoutOf(f.State)
+	switch {
+	case min(overdue, server.facts(true, now).silence) >= patience:
+		return Expire
+	case overdue%t.New <= round+time.Second: // An Offload's idle times are only to the second.
+		return Query
+	}
+	return Keep
+}
+
+// HasSentSince reports whether an idle flow has had a datagram after the silence began that its entry host has seen.
+// The prompt reply to the client's last datagram does not count.
+func HasSentSince(idle, silence time.Duration) bool {
+	const margin = 2 * time.Second // Each host may know its time only to the second.
+	return idle < silence-min(margin, silence/2)
 }
 
 // WithTimeLeft returns the state and the idle time of a flow that expires after some more silence. That is all that

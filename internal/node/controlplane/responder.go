@@ -71,6 +71,7 @@ func (r *responder) handleCalls(mux *http.ServeMux, inspector *inspect.Inspector
 	})
 	rpc.Handle(mux, flowsync.PathEnd, r.serveEnd)
 	rpc.Handle(mux, flowsync.PathStates, r.flows.LookUpStates)
+	rpc.Handle(mux, flowsync.PathUDPStates, r.flows.LookUpUDPStates)
 	rpc.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
 		if addr := r.table.NodeAddr(caller); addr.IsValid() {
 			r.flows.Reconcile(ctx, rpc.Target{ID: caller, Addr: addr})

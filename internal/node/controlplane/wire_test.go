@@ -27,6 +27,7 @@ func TestPathsDoNotChange(t *testing.T) {
 	require.Equal(t,
 		[]string{"/flow-states", "/reconcile", "/end", "/release", "/udp"},
 		[]string{flowsync.PathStates, flowsync.PathReconcile, flowsync.PathEnd, flowsync.PathRelease, flowsync.PathListUDP})
+	require.Equal(t, "/udp-states", flowsync.PathUDPStates)
 }
 
 func TestFlowStatesDoNotChange(t *testing.T) {
