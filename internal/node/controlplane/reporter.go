@@ -102,7 +102,11 @@ func (r *reporter) observe(st *loopState) hostFacts {
 func (r *reporter) listInside(node netip.Addr, own *frontends.Own) []netip.Prefix {
 	known := slices.Concat(own.Reportable(), []netip.Addr{node})
 	isKnown := func(p netip.Prefix) bool { return p.IsSingleIP() && subnet.Covered(known, p.Addr()) }
-	return subnet.Summarize(slices.DeleteFunc(slices.Clone(r.network.Inside()), isKnown), reports.MaxInside)
+	var shared []netip.Prefix // the networks on which other machines are clients
+	for _, a := range known {
+		shared = append(shared, r.network.OnLinkPrefix(a))
+	}
+	return subnet.Summarize(slices.DeleteFunc(slices.Clone(r.network.Inside()), isKnown), reports.MaxInside, subnet.NewSet(shared))
 }
 
 // report replaces this host's entry in the load table. It also gives the notifier the services of the specification.

@@ -53,15 +53,19 @@ const (
 
 // Summarize returns at most n networks, in order, that stand for the given ones. While there are too many, it replaces
 // those that are closest to each other by the smallest network around them. If that is not enough, it leaves some out.
-func Summarize(networks []netip.Prefix, n int) []netip.Prefix {
+// It widens no network within or around one of spared.
+func Summarize(networks []netip.Prefix, n int, spared Set) []netip.Prefix {
 	list := sorted(networks)
+	if len(list) > n {
+		list = NewSet(list).networks
+	}
 	for hostBits := 1; len(list) > n && hostBits <= 128-widestSummary6; hostBits++ {
 		var merged []netip.Prefix
 		for _, p := range list {
 			bits := p.Addr().BitLen() - hostBits
 			around, _ := p.Addr().Prefix(max(bits, widestSummary4))
 			last := len(merged) - 1
-			if last >= 0 && merged[last].Bits() >= around.Bits() && around.Overlaps(merged[last]) {
+			if last >= 0 && merged[last].Bits() >= around.Bits() && around.Overlaps(merged[last]) && !spared.Overlaps(around) {
 				merged[last] = around
 			} else {
 				merged = append(merged, p)
