@@ -92,6 +92,21 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	require.False(t, v4.IsGatewayElsewhere())
 }
 
+func TestNeighbourShowsThatThePortForwards(t *testing.T) {
+	t.Parallel()
+	network := lab.NewForTest(t)
+	h := addBareHost(t, network, "a", "192.0.2.1/24")
+	client := addBareHost(t, network, "client", "192.0.2.9/24")
+	link := h.runProxies(t, "192.0.2.1")
+	require.False(t, link.HasNeighbour())
+	c, err := client.DialContext(t.Context(), "udp", "192.0.2.1:53")
+	require.NoError(t, err)
+	defer c.Close()
+	_, err = c.Write([]byte("hello"))
+	require.NoError(t, err)
+	requireSoon(t, "the client has asked for the address", link.HasNeighbour)
+}
+
 // A floating address has no network, and so no gateway. The route comes after the start, as it may at boot.
 func TestGatewayIsAskedWhereverTheFrontendIs(t *testing.T) {
 	t.Parallel()
