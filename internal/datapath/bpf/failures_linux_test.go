@@ -130,8 +130,9 @@ func TestFailuresOfRepair(t *testing.T) {
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.nics[0].release())
 		r.requireReported(in, r.syncNICs)
-		require.Equal(t, in.Err() == nil, r.has("qdisc eth0"), in.Site)
-		require.Equal(t, in.Err() == nil, r.nics[0].link != nil, "it will be tried again")
+		isAttached := in.Err() == nil || strings.Contains(in.Site, "holdReplies")
+		require.Equal(t, isAttached, r.has("qdisc eth0"), in.Site)
+		require.Equal(t, isAttached, r.nics[0].link != nil, "it will be tried again")
 	}
 }
 

@@ -166,7 +166,7 @@ func TestGuestFlowtable(t *testing.T) {
 	// In user space no packet may skip the hooks. A flowtable on lo gets none, but still marks the entries as offloaded.
 	for _, row := range []struct{ datapath, devices, rule string }{
 		{bpf, "eth0, docker0", everything},
-		{userspace, "lo", "ct original proto-dst != 443 " + everything},
+		{userspace, "lo", "meta l4proto tcp ct original proto-dst != 443 flow add @fast"},
 	} {
 		situation{
 			name: "idle", hosts: 2, noNAT: true,
