@@ -37,6 +37,8 @@ func TestRunEndsAfterClose(t *testing.T) {
 	n := newUnopened(t, r.host, r.config)
 	require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), n.Close()))
 	synctest.Test(t, func(t *testing.T) {
+		n.cfg.SkipsFirewall = true // Such a gate has no sockets, which would stop the bubble's clock.
+		require.NoError(t, n.openGate())
 		require.ErrorIs(t, n.Run(t.Context()), os.ErrClosed)
 	})
 }
