@@ -22,7 +22,7 @@ const gapTable = "carom_gap"
 func HoldReplies(interfaces []string, services []dpr.Service) error {
 	return withNetlink(func(nft, _ *conn) error {
 		if len(interfaces) == 0 {
-			return removeTable(nft, gapTable)
+			return bothFamilies.removeTable(nft, gapTable)
 		}
 		const chain, setLease = "postrouting", "lease"
 		var x transaction

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -25,10 +26,54 @@ import (
 // on. A leaving reset passes with a mark that the tables give it. An arriving one is moved to the TUN, and Read asks the
 // tables about it.
 //
-// The filters leave all other packets alone. They outlive a killed router, whose host must go on serving.
+// The filters leave all other packets alone. They outlive a killed router, whose host must go on serving. That host
+// needs arriving resets too, or a client that has lost its socket could not use its port again. So the filter also sends
+// a spare copy to lo, which the kernel ignores unless rules admit it. A strict rp_filter refuses it even then.
 
-// resetHandle is the handle of both filters.
-const resetHandle = Mark
+const (
+	// resetHandle is the handle of both filters.
+	resetHandle = Mark
+	// spareTable must keep its name, since a router of another release may have to remove it.
+	spareTable = "carom_resets"
+)
+
+var netdev = &family{id: unix.NFPROTO_NETDEV}
+
+func packetTypeIs(kind byte) match { return is(meta(expr.MetaKeyPKTTYPE), kind) }
+
+func setPacketType(kind byte) match {
+	return match{
+		&expr.Immediate{Register: register, Data: []byte{kind}},
+		&expr.Meta{Key: expr.MetaKeyPKTTYPE, Register: register, SourceRegister: true},
+	}
+}
+
+// addSpareTable lets the spare copies reach the hook prerouting. Their MAC address is not lo's, so IP would drop them
+// before that. It takes broadcasts, but TCP does not.
+func addSpareTable(nft *conn) error {
+	if _, err := getNftAttr(nft, unix.NFT_MSG_GETTABLE, netdev.tableHeader(spareTable), unix.NFTA_TABLE_FLAGS); err == nil {
+		return nil
+	}
+	var x transaction
+	t := x.table(netdev, spareTable)
+	t.create()
+	t.addHook("ingress", unix.NF_NETDEV_INGRESS, 0, stringAttr(unix.NFTA_HOOK_DEV, "lo"))
+	t.addRule("ingress", packetTypeIs(unix.PACKET_OTHERHOST), knowsNoConnection, setPacketType(unix.PACKET_BROADCAST))
+	return x.commit(nft)
+}
+
+// writeSpareResets admits the spare copies while no router reads the TUN.
+func (r *ruleset) writeSpareResets(t *table) {
+	t.addChain("spare_resets")
+	t.addRule("prerouting", packetTypeIs(unix.PACKET_BROADCAST), arrivesBy("lo"), knowsNoConnection, goTo("spare_resets"))
+	if r.allPackets { // Only that engine knows its translated flows, so resets wait while it merely stalls.
+		t.addRule("spare_resets", stale, pause)
+	}
+	if !r.lacksFlows {
+		t.addRule("spare_resets", stale, notIn(t.reverseTuple(), setFlows), setPacketType(unix.PACKET_HOST), accept)
+	}
+	t.addRule("spare_resets", drop)
+}
 
 // writeResetMarks lets the services' resets leave, if the tables know all flows. Later rules may change the mark.
 func (r *ruleset) writeResetMarks(t *table) {
@@ -106,7 +151,8 @@ func onlyIf(comparison uint16, k uint32, wanted bool, body ...program) program {
 		test.Jt, test.Jf = 1, 0
 	}
 	rest := slices.Concat(body...)
-	return slices.Concat(program{test}, statement(unix.BPF_JMP|unix.BPF_JA, uint32(len(rest))), rest)
+	skip := statement(unix.BPF_JMP|unix.BPF_JA, uint32(len(rest)))
+	return slices.Concat(program{test}, skip, rest)
 }
 
 func ifEqual(k uint32, body ...program) program  { return onlyIf(unix.BPF_JEQ, k, true, body...) }
@@ -119,7 +165,8 @@ func (p program) attrs() []byte {
 		code = append(code, i.Jt, i.Jf)
 		code = native.AppendUint32(code, i.K)
 	}
-	return slices.Concat(nlconn.Attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(p)))), nlconn.Attr(nl.TCA_BPF_OPS, code))
+	length := nlconn.Attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(p))))
+	return append(length, nlconn.Attr(nl.TCA_BPF_OPS, code)...)
 }
 
 // ifAnyAddr runs one instruction if the IP header has one of the addresses at an offset.
@@ -169,12 +216,14 @@ func (f *family) ifReset(services []dpr.Service, portOffset uint32, body program
 }
 
 // resetFilters returns the options of an interface's filters, by their hooks. A hook that needs none has nil.
-func (r *ruleset) resetFilters(name string, tun int) map[uint32][]byte {
+func (r *ruleset) resetFilters(on nic, tun int) map[uint32][]byte {
 	const minusOne = 0xffffffff // a match, or as a verdict "go on with the next filter"
 	result := func(k uint32) program { return statement(unix.BPF_RET, k) }
 	own := addrsOf(r.Services, dpr.TCP)
 	// What the engine delivers must come back on the interface by which it came; see addOwnRule.
-	here := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool { return r.interfaces[a] != "" && r.interfaces[a] != name })
+	here := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool {
+		return r.interfaces[a] != "" && r.interfaces[a] != on.name
+	})
 	var leaving, arriving program
 	for _, f := range families {
 		protocol := load(unix.BPF_W, atProtocol)
@@ -198,9 +247,14 @@ func (r *ruleset) resetFilters(name string, tun int) map[uint32][]byte {
 	}
 	options[netlink.HANDLE_MIN_EGRESS] = nlconn.Nested(nl.TCA_OPTIONS,
 		leaving.attrs(), nlconn.Attr(nl.TCA_BPF_FLAGS, native.AppendUint32(nil, nl.TCA_BPF_FLAG_ACT_DIRECT)))
-	if len(here) > 0 && slices.Contains(r.Interfaces, name) {
-		options[netlink.HANDLE_MIN_INGRESS] = nlconn.Nested(nl.TCA_OPTIONS,
-			arriving.attrs(), actionAttr(mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_STOLEN)))
+	const loopback = 1 // its index
+	var actions []nl.TcMirred
+	if on.mac != nil && on.index != loopback { // lo takes only Ethernet frames
+		actions = append(actions, mirred(netlink.TCA_EGRESS_MIRROR, loopback, netlink.TC_ACT_PIPE))
+	}
+	actions = append(actions, mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_STOLEN))
+	if len(here) > 0 && slices.Contains(r.Interfaces, on.name) {
+		options[netlink.HANDLE_MIN_INGRESS] = nlconn.Nested(nl.TCA_OPTIONS, arriving.attrs(), actionsAttr(actions...))
 	}
 	return options
 }
@@ -210,7 +264,8 @@ func (e *egressFilters) syncResetFilters(c *conn, index int, wanted map[uint32][
 	for hook, options := range wanted {
 		all, listErr := listFilters(c, index, hook)
 		i := slices.IndexFunc(all, filter.stopsResets)
-		if listErr != nil || i >= 0 && options != nil && bytes.Equal(options, e.resetFilters[hook]) {
+		isCurrent := i >= 0 && options != nil && bytes.Equal(options, e.resetFilters[hook])
+		if listErr != nil || isCurrent {
 			err = errors.Join(err, listErr)
 			continue
 		}

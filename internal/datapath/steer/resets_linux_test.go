@@ -1,10 +1,12 @@
 package steer
 
 import (
+	"net"
 	"testing"
 
 	"github.com/google/nftables"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -47,6 +49,38 @@ func TestResetsWaitWhileTablesAreMissing(t *testing.T) {
 	}()
 	require.Eventually(t, func() bool { return r.logged("was recreated") > 0 }, timeout, tick)
 	expect(true)
+}
+
+func TestResetsArriveWithoutARouter(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	require.NoError(t, r.Close()) // as if it was killed
+	eachFamily(t, func(t *testing.T, a addrs) {
+		const port = 81
+		var listener net.Listener
+		require.NoError(t, r.server.Do(func() (err error) {
+			listener, err = net.Listen("tcp", at(a.own, port).String())
+			return err
+		}))
+		defer listener.Close()
+		dialer := net.Dialer{Timeout: timeout, LocalAddr: net.TCPAddrFromAddrPort(at(a.client, 30000))}
+		for range 2 {
+			require.NoError(t, r.client.Do(func() error {
+				c, err := dialer.Dial("tcp", listener.Addr().String())
+				if err != nil {
+					return err
+				}
+				defer c.Close()
+				socket, err := c.(*net.TCPConn).SyscallConn()
+				if err != nil {
+					return err
+				}
+				return socket.Control(func(fd uintptr) { // The socket vanishes without a word.
+					require.NoError(t, unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, 1))
+				})
+			}))
+		}
+	})
 }
 
 // A segment that has left untranslated is reset a round trip later, when the tables are back.
