@@ -65,6 +65,31 @@ func TestLateResponseSparesAUDPFlowThatHasSent(t *testing.T) {
 	})
 }
 
+func TestLateReviewEndsASilentUDPFlow(t *testing.T) {
+	for _, lateness := range []time.Duration{0, 5 * time.Second} {
+		s := &store{queryFixture: newQueryFixture(t, dpr.Config{})}
+		s.subscribe(client, vip)
+		s.run(29 * time.Second)
+		require.NotEqual(t, "none", s.state(client), "before its timeout")
+		s.advance(time.Second + lateness)
+		s.run(time.Second)
+		require.Equal(t, "none", s.state(client), lateness)
+	}
+}
+
+func TestLookupsLeaveRoomForQueriesAboutConnections(t *testing.T) {
+	s := newQueryFixture(t, dpr.Config{})
+	for n := range 4096 {
+		s.fromNetwork(dprtest.UDP(clientPort(1000+n), dns, dprtest.Options{}))
+	}
+	s.advance(31 * time.Second)
+	s.fromNetwork(tcp(syn, 1, 0))
+	s.advance(1100 * time.Millisecond)
+	queries := s.Control().Queries.Take()
+	require.Equal(t, 2048+1, len(queries))
+	require.False(t, queries[2048].IsUDP)
+}
+
 func TestOnlyAServerThatGoesOnSendingKeepsItsUDPFlow(t *testing.T) {
 	x := newSteeredFixture(t)
 	flow := dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(vip.Addr(), 53)}

@@ -247,4 +247,13 @@ func TestForgettingAnEndedConnectionSparesTheNext(t *testing.T) {
 	f.State = flowstate.Embryonic
 	x.ForgetFlow(f)
 	require.Empty(t, x.kernel.claims)
+
+	f.State = flowstate.Closed
+	require.True(t, x.AddFlow(f, x.now))
+	f.Peer = "h3"
+	x.ForgetFlow(f)
+	require.Len(t, x.kernel.claims, 1, "the next has ended too, but at another host")
+	f.Peer = "h2"
+	x.ForgetFlow(f)
+	require.Empty(t, x.kernel.claims)
 }
