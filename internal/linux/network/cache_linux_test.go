@@ -1,6 +1,8 @@
 package network
 
 import (
+	"context"
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,13 +19,14 @@ func TestWhichNotificationsAreRelevant(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	n, peer := h.open(t, "192.0.2.1"), ips("192.0.2.2")[0]
 	n.setWatching(true)
+	linkDeleted := make(chan struct{}, 1)
 	// concerns makes a change, and reports whether its first notification in a group concerns the router.
 	concerns := func(group uint, change func()) bool {
 		var notifications *nl.NetlinkSocket
 		require.NoError(t, h.Do(func() (err error) { notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, group); return err }))
 		defer notifications.Close()
 		change()
-		relevant, err := n.receiveNotifications(notifications)
+		relevant, err := n.receiveNotifications(notifications, linkDeleted)
 		require.NoError(t, err)
 		return relevant
 	}
@@ -49,4 +52,28 @@ func TestWhichNotificationsAreRelevant(t *testing.T) {
 	require.Empty(t, n.MissingAddrs(ips("192.0.2.1")))
 	require.True(t, concerns(unix.RTNLGRP_IPV4_IFADDR, func() { h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24") }))
 	require.Len(t, n.MissingAddrs(ips("192.0.2.1")), 1)
+
+	other := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "other"}, PeerName: "otherp"}
+	require.NoError(t, h.Netlink().LinkAdd(other))
+	require.False(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.Netlink().LinkDel(other)) }))
+	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0"))) // Otherwise the first notification would say that.
+	require.Empty(t, linkDeleted)
+	require.True(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.Netlink().LinkDel(h.nic(t, "eth0"))) }))
+	require.Len(t, linkDeleted, 1)
+}
+
+func TestDeletedInterfaceIsRepairedAtOnce(t *testing.T) {
+	t.Parallel()
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
+	n := h.open(t, "192.0.2.1")
+	var notifications *nl.NetlinkSocket
+	require.NoError(t, h.Do(func() (err error) {
+		notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK)
+		return err
+	}))
+	require.NoError(t, h.Netlink().LinkDel(h.nic(t, "eth0")))
+	// Without a channel for ordinary changes, and before the periodic repair, only the deletion can cause one.
+	ctx, cancel := context.WithTimeout(t.Context(), resyncPeriod/2)
+	defer cancel()
+	require.ErrorIs(t, n.watch(ctx, notifications, nil, func() error { return os.ErrClosed }), os.ErrClosed)
 }
