@@ -179,7 +179,7 @@ func TestMissBehindNATIsNoEnd(t *testing.T) {
 	nft(`add table inet t
 		add chain inet t nat { type nat hook prerouting priority -100; }
 		add rule inet t nat tcp dport 80 redirect to 8080`)
-	h.listenOn(t, "", ":80") // like Docker's proxy
+	proxy := h.listenOn(t, "", ":80") // like Docker's
 	ln := h.listenOn(t, "", ":8080")
 	sockets := h.open(t, "192.0.2.1").Sockets
 	keys := []dpr.FlowKey{client.connect(t, "192.0.2.1:80", ln), client.connect(t, "[fd00::1]:80", ln)}
@@ -200,6 +200,14 @@ func TestMissBehindNATIsNoEnd(t *testing.T) {
 	for _, key := range keys {
 		zoned := client.connect(t, key.Frontend.String(), ln)
 		require.NotEqual(t, control.SocketGone, stateOf(t, sockets, zoned), "in a zone, %v", zoned)
+	}
+
+	require.NoError(t, proxy.Close())
+	require.Equal(t, control.SocketUnknown, stateOf(t, sockets, keys[0]), "before a refusal")
+	nft("flush ruleset") // as when the container stops
+	require.NoError(t, h.Do(func() error { sockets.DetectStoppedServers(keys); return nil }))
+	for _, key := range keys {
+		require.Equal(t, control.SocketGone, stateOf(t, sockets, key), "after a refusal, %v", key)
 	}
 }
 
