@@ -17,20 +17,22 @@ import (
 // pathInspect is the prefix of the paths of the inspector on the control channel.
 const pathInspect = "/inspect"
 
-// The methods in this file implement inspect.Source, which explains them.
-
+// Members implements inspect.Source.
 func (r *Router) Members() []reports.Member {
 	return r.table.Members(time.Now())
 }
 
+// Call implements inspect.Source.
 func (r *Router) Call(ctx context.Context, host, path string, request, response any) error {
 	return r.callProgram(ctx, host, pathInspect+path, request, response)
 }
 
+// HashFlow implements inspect.Source.
 func (r *Router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return r.engine.Control().Placement.Hash(proto, key)
 }
 
+// BoundTo implements inspect.Source.
 func (r *Router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
 	key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
 	if host, found := r.engine.Control().Bindings.Find(proto, key, time.Now()); found {
@@ -39,6 +41,7 @@ func (r *Router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Addr
 	return "", false
 }
 
+// IsDirect implements inspect.Source.
 func (r *Router) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
 	balancesPeers := slices.ContainsFunc(r.state.Load().spec.Services, func(s spec.Service) bool {
 		return s.Name == service && s.BalancePeers
@@ -48,6 +51,7 @@ func (r *Router) IsDirect(service string, client netip.Addr) (isListed, isPeer b
 	return isListed, isPeer
 }
 
+// Ping implements inspect.Source.
 func (r *Router) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 	pinging, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -64,6 +68,7 @@ func (r *Router) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 	return doctor.NoReply
 }
 
+// IsIsolated implements inspect.Source.
 func (r *Router) IsIsolated(ctx context.Context) bool {
 	return r.parts.Network.IsIsolated(ctx)
 }
