@@ -33,10 +33,17 @@ func (d *Device) inspectFlowtables() error {
 	var offloads, translates bool
 	for _, rule := range rules {
 		traits := readRule(rule)
-		offloads = offloads || traits.offloads && !traits.readsPort
-		translates = translates || traits.translates
+		if traits.offloads && !traits.readsPort {
+			offloads = true
+		}
+		if traits.translates {
+			translates = true
+		}
 	}
-	d.mayOffload.Store(offloads && (translates || d.legacy.mayExist()))
+	if offloads && !translates {
+		translates = d.legacy.mayExist() // The rules of legacy iptables are not in the list.
+	}
+	d.mayOffload.Store(offloads && translates)
 	return nil
 }
 

@@ -19,8 +19,11 @@ const maxListedRoutes = 8192
 func (h *Host) Inside() []netip.Prefix {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.cache.knowsInside && h.cache.watching || h.cacheOwnAddrs() != nil {
+	if h.cache.knowsInside && h.cache.watching {
 		return h.cache.inside
+	}
+	if err := h.cacheOwnAddrs(); err != nil {
+		return h.cache.inside // the next call tries again
 	}
 	var inside []netip.Prefix
 	for a, index := range h.cache.own {

@@ -24,15 +24,20 @@ func NewSet(networks []netip.Prefix) Set {
 
 // Contains reports whether one of the networks has an address.
 func (s Set) Contains(a netip.Addr) bool {
-	i, isFirst := slices.BinarySearchFunc(s.networks, a, func(p netip.Prefix, a netip.Addr) int { return p.Addr().Compare(a) })
-	return isFirst || i > 0 && s.networks[i-1].Contains(a)
+	i, isFirst := slices.BinarySearchFunc(s.networks, a, compareFirstAddr)
+	if isFirst {
+		return true
+	}
+	return i > 0 && s.networks[i-1].Contains(a)
 }
 
 // Overlaps reports whether one of the networks has any address of p.
 func (s Set) Overlaps(p netip.Prefix) bool {
-	i, _ := slices.BinarySearchFunc(s.networks, p.Masked().Addr(), func(p netip.Prefix, a netip.Addr) int { return p.Addr().Compare(a) })
+	i, _ := slices.BinarySearchFunc(s.networks, p.Masked().Addr(), compareFirstAddr)
 	return slices.ContainsFunc(s.networks[max(i-1, 0):min(i+1, len(s.networks))], p.Overlaps)
 }
+
+func compareFirstAddr(p netip.Prefix, a netip.Addr) int { return p.Addr().Compare(a) }
 
 // sorted returns the valid networks in order, each once. A network comes before those that it contains.
 func sorted(networks []netip.Prefix) (list []netip.Prefix) {
