@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -44,10 +45,14 @@ const (
 // identification or its IPv6 flow label.
 //
 // The kernel has usually answered when the question has been sent. It answers later if it hands the question to another
-// processor (RPS, ksoftirqd) or to a program (NFQUEUE).
+// processor (RPS, ksoftirqd) or to a program (NFQUEUE). Most late answers are there when the engine has written its
+// batch and calls CollectAnswers. Only the rest need readLateAnswers, which costs the wake-up of two goroutines.
 type questioner struct {
 	send       QuestionSender
 	unanswered chan struct{} // tells readLateAnswers that an answer may yet come
+
+	hasCollector atomic.Bool // CollectAnswers is in use, which it is not if a program has wrapped the Gate
+	mustCollect  atomic.Bool // an answer has been late since CollectAnswers
 
 	mu sync.Mutex
 	// log is not in Go's poller, which would wake a thread for each answer. It is nil without nftables, and after closeLog.
@@ -59,6 +64,7 @@ type questioner struct {
 	postponed []control.FirstPacket // while the table is being written
 	recent    [pending.Capacity]question
 	last      uint16 // the newest ticket
+	numOpen   int    // how many of recent have no answer
 	refusals  refusals
 	packet    dpr.Packet
 	in        [512]byte
@@ -169,8 +175,29 @@ func (q *questioner) ask(first *control.FirstPacket) control.Judgement {
 	if q.readAnswers(first.Ticket) {
 		return control.Admitted
 	}
-	cadence.Signal(q.unanswered)
+	if q.hasCollector.Load() {
+		q.mustCollect.Store(true)
+	} else {
+		cadence.Signal(q.unanswered)
+	}
 	return control.Pending
+}
+
+// CollectAnswers passes on the late answers that have come, and leaves the others to readLateAnswers. Whoever has called
+// it once must call it after each batch of questions.
+func (q *questioner) CollectAnswers() {
+	if !q.hasCollector.Load() {
+		q.hasCollector.Store(true)
+	}
+	if !q.mustCollect.Load() {
+		return
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.mustCollect.Store(false)
+	if q.readAnswers(0); q.numOpen > 0 {
+		cadence.Signal(q.unanswered)
+	}
 }
 
 func (q *questioner) postpone(first control.FirstPacket) {
@@ -187,7 +214,11 @@ func (q *questioner) sendQuestion(first *control.FirstPacket) {
 		asked.seq = big.Uint32(first.Transport[tcpSeqOffset:])
 	}
 	q.last = first.Ticket
-	q.recent[first.Ticket%pending.Capacity] = asked
+	slot := &q.recent[first.Ticket%pending.Capacity]
+	if slot.ticket == 0 {
+		q.numOpen++
+	}
+	*slot = asked
 	q.refusals.noteQuestion(asked.target, first.Client.Addr(), time.Now())
 	putQuestion(&q.packet, first)
 	q.send(&q.packet)
@@ -227,10 +258,10 @@ func putQuestion(p *dpr.Packet, first *control.FirstPacket) {
 	header.PutChecksum(transport, proto, &src, &dst)
 }
 
-// readAnswers reads the log until it is empty or has the answer for a ticket, and reports the latter. It passes on all
-// other answers.
+// readAnswers reads the log until it is empty, no question is open, or it has the answer for a ticket. It reports the
+// last, and passes on all other answers.
 func (q *questioner) readAnswers(awaited uint16) (found bool) {
-	for q.log != nil && !found {
+	for q.log != nil && q.numOpen > 0 && !found {
 		n, err := quick.Read(q.log.FD, q.in[:])
 		if ignoreErrors(err, unix.ENOBUFS) != nil { // The clients of lost answers try again.
 			break
@@ -249,6 +280,7 @@ func (q *questioner) readAnswers(awaited uint16) (found bool) {
 				q.admit(asked.ticket)
 			}
 			asked.ticket = 0
+			q.numOpen--
 			q.refusals.noteAnswer(asked.target)
 		}
 	}
@@ -301,7 +333,7 @@ func (q *questioner) findProxied(packet []byte) *question {
 	return nil
 }
 
-// readLateAnswers watches the log for a while after each question that was not answered at once, until ctx ends.
+// readLateAnswers watches the log for a while after each question that is left unanswered, until ctx ends.
 func (q *questioner) readLateAnswers(ctx context.Context) {
 	for {
 		select {
@@ -328,7 +360,7 @@ func (q *questioner) watchLog(ctx context.Context) error {
 		q.mu.Lock()
 		defer q.mu.Unlock()
 		q.readAnswers(0)
-		return false
+		return q.numOpen == 0 // While the log is in the poller, even the prompt answers wake a thread.
 	})
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/flow/pending"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
@@ -95,4 +96,46 @@ func TestUnreadableLegacyTables(t *testing.T) {
 	} {
 		require.Equal(t, c.may, mayHaveLegacyTables(c.files, "ip_tables"), name)
 	}
+}
+
+func TestLateAnswersAreCollected(t *testing.T) {
+	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	require.NoError(t, err)
+	defer unix.Close(fds[0])
+	defer unix.Close(fds[1])
+	var sent []byte
+	var admitted []uint16
+	q := newQuestioner(func(p *dpr.Packet) { sent = slices.Clone(p.Bytes()) })
+	q.log = &nlconn.Conn{FD: fds[0]}
+	q.isReady = true
+	q.OnAdmission(func(ticket uint16) { admitted = append(admitted, ticket) })
+	answer := func() {
+		m := slices.Concat(make([]byte, unix.NLMSG_HDRLEN+nftHeaderLen), logged(unix.NF_INET_LOCAL_IN, sent))
+		native.PutUint32(m, uint32(len(m)))
+		native.PutUint16(m[4:], logPacket)
+		_, err := unix.Write(fds[1], m)
+		require.NoError(t, err)
+	}
+
+	require.Equal(t, control.Pending, q.ask(firstSYN(v4, 1)))
+	require.Len(t, q.unanswered, 1, "nobody collects yet")
+	<-q.unanswered
+	answer()
+	q.CollectAnswers()
+
+	require.Equal(t, control.Pending, q.ask(firstSYN(v4, 2)))
+	answer()
+	q.CollectAnswers()
+	require.Equal(t, []uint16{1, 2}, admitted)
+	require.Empty(t, q.unanswered, "the answers were in time for the collector")
+
+	require.Equal(t, control.Pending, q.ask(firstSYN(v4, 3)))
+	q.CollectAnswers()
+	require.Len(t, q.unanswered, 1, "the answer may yet come")
+
+	require.Equal(t, control.Pending, q.ask(firstSYN(v4, 3+pending.Capacity)))
+	answer()
+	q.CollectAnswers()
+	require.Equal(t, []uint16{1, 2, 3 + pending.Capacity}, admitted)
+	require.Zero(t, q.numOpen, "a refused question counts only until its slot is reused")
 }
