@@ -28,7 +28,7 @@ import (
 //
 // The filters leave all other packets alone. They outlive a killed router, whose host must go on serving. That host
 // needs arriving resets too, or a client that has lost its socket could not use its port again. So the filter also sends
-// a spare copy to lo, which the kernel ignores unless rules admit it. A strict rp_filter refuses it even then.
+// a spare copy to lo, which the kernel ignores unless rules deliver it.
 
 const (
 	// resetHandle is the handle of both filters.
@@ -48,31 +48,40 @@ func setPacketType(kind byte) match {
 	}
 }
 
-// addSpareTable lets the spare copies reach the hook prerouting. Their MAC address is not lo's, so IP would drop them
-// before that. It takes broadcasts, but TCP does not.
-func addSpareTable(nft *conn) error {
-	if _, err := getNftAttr(nft, unix.NFT_MSG_GETTABLE, netdev.tableHeader(spareTable), unix.NFTA_TABLE_FLAGS); err == nil {
-		return nil
-	}
+// writeSpareTable lets the spare copies reach the hook prerouting. Their MAC address is not lo's, so IP would drop them
+// before that. It takes broadcasts.
+func writeSpareTable(nft *conn) error {
 	var x transaction
 	t := x.table(netdev, spareTable)
 	t.create()
+	t.queue(unix.NFT_MSG_DELRULE, 0)
 	t.addHook("ingress", unix.NF_NETDEV_INGRESS, 0, stringAttr(unix.NFTA_HOOK_DEV, "lo"))
 	t.addRule("ingress", packetTypeIs(unix.PACKET_OTHERHOST), knowsNoConnection, setPacketType(unix.PACKET_BROADCAST))
 	return x.commit(nft)
 }
 
-// writeSpareResets admits the spare copies while no router reads the TUN.
+// writeSpareResets delivers the spare copies while no router reads the TUN. A firewall trusts lo, so they must arrive again,
+// as the engine's packets do. Each is sent towards its client, and the filter of the interface turns it round.
 func (r *ruleset) writeSpareResets(t *table) {
 	t.addChain("spare_resets")
+	t.addChain("spare_delivery")
 	t.addRule("prerouting", packetTypeIs(unix.PACKET_BROADCAST), arrivesBy("lo"), knowsNoConnection, goTo("spare_resets"))
+	t.addRule("spare_resets", fresh, drop)
 	if r.allPackets { // Only that engine knows its translated flows, so resets wait while it merely stalls.
-		t.addRule("spare_resets", stale, pause)
+		t.addRule("spare_resets", pause)
 	}
 	if !r.lacksFlows {
-		t.addRule("spare_resets", stale, notIn(t.reverseTuple(), setFlows), setPacketType(unix.PACKET_HOST), accept)
+		towardsClient := append(ipHeader(t.src, t.addrLen), &expr.Dup{RegAddr: register})
+		t.addRule("spare_resets", notIn(t.reverseTuple(), setFlows), setPacketType(unix.PACKET_HOST), setMark(markDeliver), towardsClient)
 	}
 	t.addRule("spare_resets", drop)
+
+	t.addRule("postrouting", markIs(markDeliver), goTo("spare_delivery"))
+	for _, name := range r.Interfaces {
+		here := slices.DeleteFunc(r.ownAddrs(), func(a netip.Addr) bool { return r.ingressNames[a] != name })
+		t.addRuleFor("spare_delivery", t.dst, here, leavesBy(name), accept)
+	}
+	t.addRule("spare_delivery", drop) // A forged source must not choose the interface.
 }
 
 // writeResetMarks lets the services' resets leave, if the tables know all flows. Later rules may change the mark.

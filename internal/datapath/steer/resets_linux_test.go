@@ -2,6 +2,7 @@ package steer
 
 import (
 	"net"
+	"net/netip"
 	"testing"
 
 	"github.com/google/nftables"
@@ -55,6 +56,7 @@ func TestResetsArriveWithoutARouter(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
 	require.NoError(t, r.Close()) // as if it was killed
+	require.NoError(t, r.server.SetSysctl("net.ipv4.conf.all.rp_filter", "1"))
 	eachFamily(t, func(t *testing.T, a addrs) {
 		const port = 81
 		var listener net.Listener
@@ -81,6 +83,29 @@ func TestResetsArriveWithoutARouter(t *testing.T) {
 			}))
 		}
 	})
+}
+
+func TestFirewallJudgesResetsWithoutARouter(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	require.NoError(t, r.Close())
+	arrives := func(from, to netip.Addr) bool {
+		reset := r.tcp(at(from, 30000), at(to, 80), dprtest.RST)
+		// The reset takes a detour, so it may come after the first sentinels.
+		return r.passes(t, r.client, reset) || r.passes(t, r.client, reset)
+	}
+	for _, a := range []addrs{v4, v6} {
+		require.True(t, arrives(a.client, a.own))
+		require.False(t, arrives(a.side.Next(), a.own), "its source is on the other interface's network")
+	}
+	r.changeTables(t, func(t *table) {
+		t.create()
+		t.addHook("input", unix.NF_INET_LOCAL_IN, 0)
+		t.addRule("input", arrivesBy("eth0"), isTCP, drop)
+	}, "firewall")
+	for _, a := range []addrs{v4, v6} {
+		require.False(t, arrives(a.client, a.own))
+	}
 }
 
 // A segment that has left untranslated is reset a round trip later, when the tables are back.
