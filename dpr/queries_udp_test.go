@@ -104,3 +104,16 @@ func TestOnlyAServerThatGoesOnSendingKeepsItsUDPFlow(t *testing.T) {
 	reply()
 	require.Equal(t, control.SocketOpen, respond(20*time.Second))
 }
+
+func TestSweepPausesWhileUDPQueriesDoNotFit(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.kernel.room = 2100
+	for n := range c.kernel.room {
+		c.fromNetwork(dprtest.UDP(clientPort(1000+n), dns, dprtest.Options{}))
+	}
+	c.kernel.now = c.kernel.now.Add(30 * time.Second)
+	c.advance(30 * time.Second)
+	require.Equal(t, 2048, len(c.Control().Queries.Take()))
+	c.advance(time.Second / 4)
+	require.Equal(t, 2100-2048, len(c.Control().Queries.Take()), "the same round goes on")
+}
