@@ -96,9 +96,17 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 // listAnswering returns the indexes of the interfaces that have another address of an IPv4 address's network. IPv6 answers
 // only where the address is. The caller holds mu, and has cached the addresses.
 func (h *Host) listAnswering(a netip.Addr) []int {
+	// A network that only overlaps is another one. But an address may have none of its own, as a /32 on a dummy.
+	var home []netip.Prefix
+	for other, network := range h.cache.prefixes {
+		if network.Contains(a) && !network.IsSingleIP() && slices.Contains(h.cache.holders[a], h.cache.own[other]) {
+			home = append(home, network.Masked())
+		}
+	}
 	indexes := map[int]bool{}
 	for other, network := range h.cache.prefixes {
-		if a.Is4() && other != a && network.Contains(a) {
+		isSame := len(home) == 0 || slices.Contains(home, network.Masked())
+		if a.Is4() && other != a && network.Contains(a) && isSame {
 			indexes[h.cache.own[other]] = true
 		}
 	}

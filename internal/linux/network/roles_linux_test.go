@@ -45,6 +45,7 @@ func TestClientsAreFollowed(t *testing.T) {
 		"a stranger has its name":      {nil, "ip link del pub1; card pub1 10.6.0.1/24; card pub2 10.5.0.1/24", "pub2 eth0"},
 		"it is renamed":                {nil, "ip link set pub1 down; ip link set pub1 name pub2", "pub2 eth0"},
 		"a second card on its network": {nil, "card pub2 10.5.0.2/24", "pub1 eth0 pub2"},
+		"a card on a wider network":    {nil, "card pub2 10.0.0.5/8", "pub1 eth0"},
 		"a card on another network":    {nil, "card pub2 10.6.0.2/24", "pub1 eth0"},
 		"the operator's list holds":    {[]string{"pub1"}, "card pub2 10.5.0.2/24", "pub1"},
 	} {
@@ -77,6 +78,8 @@ func TestAddressWithoutCableIsMissing(t *testing.T) {
 	h.sh(t, "ip link set pub1-end down; ip link set eth0 down")
 	require.Equal(t, all[1:], n.MissingAddrs(all), "the peers notice the loss of the node address themselves")
 	require.Empty(t, n.listForeign(all), "a NAT rule that leads there does not lead to a container")
+	h.sh(t, "card pub3 10.0.0.5/8")
+	require.Equal(t, all[1:], n.MissingAddrs(all), "a card on a wider network is no second card")
 	h.sh(t, "card pub2 10.5.0.2/24")
 	require.Empty(t, n.MissingAddrs(all), "a second card answers")
 	h.sh(t, "ip link del pub2; ip link set pub1-end up")
