@@ -28,7 +28,7 @@ func (c *claims) add(shard *flowtable.Shard, key *flowtable.Key, claim control.C
 // update tells the kernel that a flow's return path has changed. It does nothing for a flow that is not claimed.
 func (c *claims) update(j *job, entry *flowtable.Entry) {
 	if isClaimed(entry) {
-		claim := c.describe(entry)
+		claim := c.table.describeClaim(entry)
 		j.await(func() { c.steering.Update(claim) })
 	}
 }
@@ -49,17 +49,18 @@ func (c *claims) addAll() {
 		}
 		shard, entry := c.table.Find(&seen.Key)
 		if entry != nil && isClaimed(entry) {
-			c.add(shard, &seen.Key, c.describe(entry)) // if that fails, nothing can save the flow
+			c.add(shard, &seen.Key, c.table.describeClaim(entry)) // if that fails, nothing can save the flow
 			c.renew(entry)
+			c.table.routes.update(entry)
 		}
 		shard.Unlock()
 	}
 }
 
-// describe returns the Claim that describes an entry's flow to the kernel. The caller has locked the entry's shard.
-func (c *claims) describe(entry *flowtable.Entry) control.Claim {
+// describeClaim returns the Claim that describes an entry's flow to the kernel. The caller has locked the entry's shard.
+func (t *trackedFlows) describeClaim(entry *flowtable.Entry) control.Claim {
 	start := flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()}
-	return c.table.view.Load().claimOf(&entry.Key, c.table.Twin(entry), &start)
+	return t.view.Load().claimOf(&entry.Key, t.Twin(entry), &start)
 }
 
 func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) control.Claim {

@@ -1,0 +1,68 @@
+package conntrack
+
+import (
+	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A TCP flow has a number in three flags that only other entries need. It counts the client's segments up to earned, which
+// is more than a connection with one short request has. The number carried says that a control.Carrier may have a route.
+const (
+	oneSegment = flagAwaitsData
+	carried    = flagAwaitsData | flagSentTwice | flagSession
+	earned     = carried - oneSegment
+)
+
+func setSegments(e *flowtable.Entry, n uint16) {
+	e.SetFlags(n)
+	e.ClearFlags(carried &^ n)
+}
+
+// HasEarnedRoute reports whether CountSegment need not be called any more.
+func HasEarnedRoute(s flowtable.Status) bool { return s.Flags()&carried >= earned }
+
+// CountSegment counts a segment of the client, and reports whether the flow has earned a route by this very one.
+func CountSegment(e *flowtable.Entry) bool {
+	if HasEarnedRoute(e.Status()) {
+		return false
+	}
+	setSegments(e, e.Flags()&carried+oneSegment)
+	return HasEarnedRoute(e.Status())
+}
+
+// ForgetSegments undoes CountSegment, for a flow without a route.
+func ForgetSegments(e *flowtable.Entry) { setSegments(e, 0) }
+
+// MayBeCarried reports whether a flow's next state depends only on segments with SYN, FIN or RST, and on queries.
+func MayBeCarried(e *flowtable.Entry) bool {
+	isBusy := IsConnected(StateOf(e)) && HasEarnedRoute(e.Status())
+	isWatched := e.Flags()&(flagServerFIN|flagLatePacket|FlagRelayed) != 0
+	return (StateOf(e) == flowstate.Established || isBusy) && !isWatched
+}
+
+// IsCarried reports whether the kernel may have a route for a flow.
+func IsCarried(e *flowtable.Entry) bool {
+	return e.HasFlags(carried) && IsQueried(StateOf(e)) && NeedsEngine(HostOf(e), e.Flags())
+}
+
+// SetCarried records that a flow has got a route.
+func SetCarried(e *flowtable.Entry) { setSegments(e, carried) }
+
+// EndCarrying records that a flow has lost its route. The expected sequence number is now an old one. It still refuses
+// what a blind forger sends, but may also refuse the client's own end. If the server's replies pass here, the next one
+// corrects it.
+func EndCarrying(e *flowtable.Entry) {
+	ForgetSegments(e)
+	if e.HasFlags(FlagTranslated) {
+		e.SetFlags(flagSeqJumped)
+	}
+}
+
+// HasIgnoredEnd reports whether a flow is still Established after a segment with which its client may have ended it.
+func HasIgnoredEnd(e *flowtable.Entry, h *header.Packet) bool {
+	return h.TCPFlags&(header.FIN|header.RST) != 0 && StateOf(e) == flowstate.Established
+}
+
+// SetActive records that the kernel has carried a segment of a flow since its last review.
+func SetActive(e *flowtable.Entry) { e.SetFlags(flagActive) }
