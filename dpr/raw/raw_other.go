@@ -5,6 +5,7 @@ package raw
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"runtime"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -23,6 +24,9 @@ func (s *Socket) SetPeers([]dpr.Peer) error { return errUnsupported }
 
 // LinkMTU returns 0.
 func (s *Socket) LinkMTU(dpr.PeerID) int { return 0 }
+
+// NextHop returns zeros.
+func (s *Socket) NextHop(dpr.PeerID, bool) (netip.Addr, int) { return netip.Addr{}, 0 }
 
 // Write returns an error.
 func (s *Socket) Write([]dpr.Packet) (int, error) { return 0, errUnsupported }

@@ -99,7 +99,7 @@ func (r *ruleset) writeResetMarks(t *table) {
 
 // writeResetAdmission adds the rules for the control packets of returnReset.
 func (r *ruleset) writeResetAdmission(t *table) {
-	asks := is(transport(controlOperation, 1), admitReset)
+	asks := operationIs(admitReset)
 	if !r.lacksFlows {
 		t.addRule("control", asks, notIn(t.tuple(), setFlows), notIn(t.reverseTuple(), setFlows), drop)
 	}
