@@ -37,6 +37,8 @@ const (
 	caromL2    = "carom, L2"
 	caromLocal = "carom, local"
 
+	haproxySplicing = "HAProxy, splicing"
+
 	// Here the server is behind a gateway.
 	directRouted = "none, routed"
 	caromTunnel  = "carom, tunnel"
@@ -49,7 +51,8 @@ var forwarders = append([]forwarder{
 	{name: direct, setUp: setUpDirect},
 	{name: oneHop, setUp: setUpOneHop},
 	{name: nftables, needs: "nft", setUp: setUpDNAT},
-	{name: haproxy, needs: "haproxy", setUp: setUpHAProxy, noUDP: true},
+	{name: haproxy, needs: "haproxy", setUp: setUpHAProxy(""), noUDP: true},
+	{name: haproxySplicing, needs: "haproxy", setUp: setUpHAProxy(spliceOptions), noUDP: true},
 	{name: "Go io.Copy", setUp: setUpProxy, noUDP: true},
 	{name: caromL2, setUp: setUpRedirect},
 	{name: caromLocal, setUp: setUpLocal},
@@ -102,9 +105,10 @@ func setUpDNAT(w *testbed) error {
 	return err
 }
 
-// setUpHAProxy starts HAProxy, which splices the transfers. Its option splice-auto gains much less.
-func setUpHAProxy(w *testbed) error {
-	proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
+// spliceOptions make HAProxy splice. By default it copies, and its option splice-auto gains much less.
+const spliceOptions = "option splice-request\noption splice-response"
+
+const haproxyConfig = `global
 	maxconn 8000
 	maxpipes 500
 defaults
@@ -117,12 +121,17 @@ listen requests
 	server s %[3]v
 listen transfers
 	bind :%[2]d
-	option splice-request
-	option splice-response
 	server s %[3]v
-`, httpPort, bulkPort, w.server.Addr4()))
-	w.processes = []*launch.Child{proxy}
-	return err
+	%[4]s
+`
+
+// setUpHAProxy returns a function that starts HAProxy. The options apply to the port of the transfers.
+func setUpHAProxy(options string) func(*testbed) error {
+	return func(w *testbed) error {
+		proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(haproxyConfig, httpPort, bulkPort, w.server.Addr4(), options))
+		w.processes = []*launch.Child{proxy}
+		return err
+	}
 }
 
 func setUpProxy(w *testbed) error {
