@@ -36,6 +36,7 @@ const (
 	rowHTTP       = "HTTP, keep-alive, requests/s"
 	rowHTTPOld    = "HTTP, connections older than 30 s, requests/s"
 	rowHTTPErrors = "HTTP, keep-alive, errors per 1,000 requests"
+	rowHTTPCPU    = "CPU s per 1,000 keep-alive requests"
 	rowHTTPConn   = "HTTP, one connection per request, requests/s"
 	rowConnErrors = "HTTP, one connection per request, errors per 1,000"
 	rowConnCPU    = "CPU s per 1,000 connections"
@@ -55,9 +56,9 @@ var measurements = []measurement{
 	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit},
 	{name: "udp", rows: []string{rowUDP}, run: measureUDP(64), udp: true},
 	{name: "udplong", rows: []string{rowUDPFits, rowUDPTooLong}, run: measureUDP(1400, 1500), udp: true, onRequest: true},
-	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: measureKeepAlive, wrk: true},
+	{name: "http", rows: []string{rowHTTP, rowHTTPErrors, rowHTTPCPU}, run: measureHTTP(), wrk: true},
 	{name: "httpold", rows: []string{rowHTTPOld}, prepare: (*testbed).dialOldConns, run: measureOldConns, onRequest: true},
-	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureConnections, wrk: true},
+	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureHTTP(closeHeader), wrk: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
 }
 
@@ -202,25 +203,21 @@ func parseWrk(out string) (*wrkResult, error) {
 	return &s, nil
 }
 
-func measureKeepAlive(w *testbed, seconds float64) ([]float64, error) {
-	s, err := w.runWrk(seconds)
-	if err != nil {
-		return nil, err
+// measureHTTP measures the rate of requests with some headers. It also returns the errors and the processor time
+// of the whole machine, both for 1,000 requests.
+func measureHTTP(headers ...string) func(*testbed, float64) ([]float64, error) {
+	return func(w *testbed, seconds float64) ([]float64, error) {
+		before, err := machineCPU()
+		if err != nil {
+			return nil, err
+		}
+		s, err := w.runWrk(seconds, headers...)
+		if err != nil {
+			return nil, err
+		}
+		after, err := machineCPU()
+		return []float64{s.rate, s.perThousand(), (after - before) / (s.requests / 1000)}, err
 	}
-	return []float64{s.rate, s.perThousand()}, nil
-}
-
-func measureConnections(w *testbed, seconds float64) ([]float64, error) {
-	before, err := machineCPU()
-	if err != nil {
-		return nil, err
-	}
-	s, err := w.runWrk(seconds, "Connection: close")
-	if err != nil {
-		return nil, err
-	}
-	after, err := machineCPU()
-	return []float64{s.rate, s.perThousand(), (after - before) / (s.requests / 1000)}, err
 }
 
 func measureLatency(w *testbed, seconds float64) ([]float64, error) {

@@ -37,7 +37,7 @@ func runMemory(ctx context.Context, o *options) (_ *report, err error) {
 	for _, w := range l.testbeds {
 		logProgress("%d connections through %s", connections, w.name)
 		for made := 0; made < connections; {
-			result, err := w.runWrk(0.5, "Connection: close")
+			result, err := w.runWrk(0.5, closeHeader)
 			if err != nil {
 				return nil, fmt.Errorf("%s: %w", w.name, err)
 			}

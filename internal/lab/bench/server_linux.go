@@ -116,6 +116,9 @@ func acceptAll(ln net.Listener, handle func(net.Conn)) {
 	}
 }
 
+// closeHeader makes the server close the connection after its response.
+const closeHeader = "Connection: close"
+
 var (
 	httpBody          = strings.Repeat("x", 1024)
 	httpResponse      = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
@@ -135,7 +138,7 @@ func serveHTTP(c net.Conn) {
 			if len(line) <= 2 {
 				break
 			}
-			last = last || strings.EqualFold(strings.TrimSpace(string(line)), "Connection: close")
+			last = last || strings.EqualFold(strings.TrimSpace(string(line)), closeHeader)
 		}
 		if last {
 			c.Write(httpCloseResponse)
