@@ -76,7 +76,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.scenarios, "scenarios", "examples/simulate/scenarios/web-*.json", "scenario files of the web clusters")
 	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
 	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
-	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
+	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians. With 0, -lab measures only its comparisons")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
 	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -17,7 +16,7 @@ func runMemory(ctx context.Context, o *options) (_ *report, err error) {
 	if err := errors.Join(lab.Available(), checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {
 		return nil, err
 	}
-	columns := []string{haproxy, caromL2, userspaceRouter{Mode: dpr.L2}.name()}
+	columns := []string{haproxy, caromL2, userspaceL2}
 	l := &labRun{ctx: ctx, o: &options{forwarders: columns, pause: o.pause}, report: newReport("memory")}
 	defer func() { err = errors.Join(err, l.close()) }()
 	if err := l.buildTestbeds(); err != nil {
