@@ -26,22 +26,27 @@ type measurement struct {
 
 // The rows of the table.
 const (
-	rowUpload     = "TCP upload, Gbit/s"
-	rowDownload   = "TCP download, Gbit/s"
-	rowUpload1G   = "TCP upload at 1 Gbit/s, Gbit/s"
-	rowUploadCPU  = "TCP upload at 1 Gbit/s, CPU s per GB"
-	rowUDP        = "UDP, 64 bytes, kpps"
-	rowUDPFits    = "UDP, 1,400 bytes, kpps"
-	rowUDPTooLong = "UDP, 1,500 bytes, kpps"
-	rowHTTP       = "HTTP, keep-alive, requests/s"
-	rowHTTPOld    = "HTTP, connections older than 30 s, requests/s"
-	rowHTTPErrors = "HTTP, keep-alive, errors per 1,000 requests"
-	rowHTTPCPU    = "CPU s per 1,000 keep-alive requests"
-	rowHTTPConn   = "HTTP, one connection per request, requests/s"
-	rowConnErrors = "HTTP, one connection per request, errors per 1,000"
-	rowConnCPU    = "CPU s per 1,000 connections"
-	rowP50        = "round trip of a byte, p50, µs"
-	rowP99        = "round trip of a byte, p99, µs"
+	rowUpload      = "TCP upload, Gbit/s"
+	rowDownload    = "TCP download, Gbit/s"
+	rowUpload1G    = "TCP upload at 1 Gbit/s, Gbit/s"
+	rowUploadCPU   = "TCP upload at 1 Gbit/s, CPU s per GB"
+	rowUDP         = "UDP, 64 bytes, kpps"
+	rowUDPFits     = "UDP, 1,400 bytes, kpps"
+	rowUDPTooLong  = "UDP, 1,500 bytes, kpps"
+	rowHTTP        = "HTTP, keep-alive, requests/s"
+	rowHTTPOld     = "HTTP, connections older than 30 s, requests/s"
+	rowHTTPErrors  = "HTTP, keep-alive, errors per 1,000 requests"
+	rowHTTPCPU     = "CPU s per 1,000 keep-alive requests"
+	rowHTTPConn    = "HTTP, one connection per request, requests/s"
+	rowConnErrors  = "HTTP, one connection per request, errors per 1,000"
+	rowConnCPU     = "CPU s per 1,000 connections"
+	rowSmall       = "download of 10 kB, a connection each, transfers/s"
+	rowSmallErrors = "download of 10 kB, errors per 1,000"
+	rowSmallCPU    = "CPU s per 1,000 downloads of 10 kB"
+	rowLargeUp     = "upload of 1 GB, one connection, Gbit/s"
+	rowLargeDown   = "download of 1 GB, one connection, Gbit/s"
+	rowP50         = "round trip of a byte, p50, µs"
+	rowP99         = "round trip of a byte, p99, µs"
 )
 
 // streams is the number of connections of a bulk transfer.
@@ -59,6 +64,8 @@ var measurements = []measurement{
 	{name: "http", rows: []string{rowHTTP, rowHTTPErrors, rowHTTPCPU}, run: measureHTTP(), wrk: true},
 	{name: "httpold", rows: []string{rowHTTPOld}, prepare: (*testbed).dialOldConns, run: measureOldConns, onRequest: true},
 	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureHTTP(closeHeader), wrk: true},
+	{name: "10kb", rows: []string{rowSmall, rowSmallErrors, rowSmallCPU}, run: measureHTTP(smallHeader), wrk: true, onRequest: true},
+	{name: "1gb", rows: []string{rowLargeUp, rowLargeDown}, run: measureLargeTransfers, onRequest: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
 }
 
@@ -69,8 +76,8 @@ func (w *testbed) runClient(r clientRole) (result clientResult, err error) {
 	return result, err
 }
 
-func (w *testbed) transfer(direction string, seconds float64) (gbits float64, sum clientResult, err error) {
-	sum, err = w.runClient(clientRole{Action: direction, Conns: streams, Seconds: seconds})
+func (w *testbed) transfer(r clientRole) (gbits float64, sum clientResult, err error) {
+	sum, err = w.runClient(r)
 	if err == nil && sum.Broken > 0 {
 		err = fmt.Errorf("%d connections broke", sum.Broken)
 	}
@@ -82,9 +89,22 @@ func (w *testbed) transfer(direction string, seconds float64) (gbits float64, su
 
 func measureTransfer(direction string) func(*testbed, float64) ([]float64, error) {
 	return func(w *testbed, seconds float64) ([]float64, error) {
-		gbits, _, err := w.transfer(direction, seconds)
+		gbits, _, err := w.transfer(clientRole{Action: direction, Conns: streams, Seconds: seconds})
 		return []float64{gbits}, err
 	}
+}
+
+// measureLargeTransfers measures one upload and one download. They end by their size, and not by the clock.
+func measureLargeTransfers(w *testbed, _ float64) (rates []float64, err error) {
+	const patience = 60 // seconds
+	for _, direction := range []string{"upload", "download"} {
+		gbits, _, err := w.transfer(clientRole{Action: direction, Conns: 1, Bytes: largeTransfer, Seconds: patience})
+		if err != nil {
+			return nil, err
+		}
+		rates = append(rates, gbits)
+	}
+	return rates, nil
 }
 
 // measureGigabit measures an upload over a link of 1 Gbit/s, and the processor time of the whole machine,
@@ -99,7 +119,7 @@ func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
 	if err != nil {
 		return nil, err
 	}
-	gbits, sum, err := w.transfer("upload", seconds)
+	gbits, sum, err := w.transfer(clientRole{Action: "upload", Conns: streams, Seconds: seconds})
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -116,20 +117,34 @@ func acceptAll(ln net.Listener, handle func(net.Conn)) {
 	}
 }
 
-// closeHeader makes the server close the connection after its response.
-const closeHeader = "Connection: close"
+// The headers that the server heeds. After either, it responds and closes the connection.
+const (
+	closeHeader = "Connection: close"
+	smallHeader = "Transfer: 10 kB" // asks for smallTransfer bytes
+)
+
+// The sizes of single transfers, in bytes.
+const (
+	smallTransfer = 10_000
+	largeTransfer = 1_000_000_000
+)
 
 var (
 	httpBody          = strings.Repeat("x", 1024)
 	httpResponse      = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
-	httpCloseResponse = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
+	httpCloseResponse = lastResponse(httpBody)
+	httpSmallResponse = lastResponse(strings.Repeat("x", smallTransfer))
 )
 
-// serveHTTP responds to every request with 1 KiB.
+func lastResponse(body string) []byte {
+	return fmt.Appendf(nil, "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+}
+
+// serveHTTP responds to every request with 1 KiB, unless it has smallHeader.
 func serveHTTP(c net.Conn) {
 	r := bufio.NewReader(c)
 	for {
-		last := false
+		var last []byte
 		for {
 			line, err := r.ReadSlice('\n')
 			if err != nil {
@@ -138,10 +153,15 @@ func serveHTTP(c net.Conn) {
 			if len(line) <= 2 {
 				break
 			}
-			last = last || strings.EqualFold(strings.TrimSpace(string(line)), closeHeader)
+			switch string(bytes.TrimSpace(line)) {
+			case closeHeader:
+				last = httpCloseResponse
+			case smallHeader:
+				last = httpSmallResponse
+			}
 		}
-		if last {
-			c.Write(httpCloseResponse)
+		if last != nil {
+			c.Write(last)
 			return
 		}
 		if _, err := c.Write(httpResponse); err != nil {
