@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"strings"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
@@ -22,6 +23,8 @@ type forwarder struct {
 	pairsOnly bool
 	// routed puts a gateway in front of the server.
 	routed bool
+	// ipv6 makes the client and the hosts use IPv6.
+	ipv6 bool
 	// program is another build of this program that runs its routers.
 	program string
 	// userspace is set if its routers have the datapath in user space. It then is in a separate table.
@@ -69,36 +72,42 @@ func checkInstalled(program string) error {
 }
 
 func setUpDirect(w *testbed) error {
-	w.target = w.server.Addr4()
+	w.target = w.addr(w.server)
 	return nil
 }
 
 // setUpOneHop makes the entry host an ordinary router for the client's packets, and the server replies
 // directly. These are the paths of a redirected connection, without any balancer.
 func setUpOneHop(w *testbed) error {
-	w.target = w.server.Addr4()
-	return errors.Join(w.entry.SetSysctl("net.ipv4.ip_forward", "1"), w.client.AddRoute(netip.PrefixFrom(w.target, 32), w.entry.Addr4()))
+	w.target = w.addr(w.server)
+	return w.routeThroughEntry(w.client, w.server)
 }
 
-// returnThroughEntry routes the server's replies through the entry host.
-func (w *testbed) returnThroughEntry() error {
-	if err := w.entry.SetSysctl("net.ipv4.ip_forward", "1"); err != nil {
-		return err
+// routeThroughEntry routes the packets from one host to another through the entry host.
+func (w *testbed) routeThroughEntry(from, to *lab.Host) error {
+	err := from.AddRoute(netip.PrefixFrom(w.addr(to), w.addr(to).BitLen()), w.addr(w.entry))
+	if !w.ipv6 {
+		return errors.Join(err, w.entry.SetSysctl("net.ipv4.ip_forward", "1"))
 	}
-	return w.server.AddRoute(netip.PrefixFrom(w.client.Addr4(), 32), w.entry.Addr4())
+	// A router of IPv6 always sends redirects, and these would remove the hop.
+	return errors.Join(err, w.entry.SetSysctl("net.ipv6.conf.all.forwarding", "1"), from.SetSysctl("net.ipv6.conf.eth0.accept_redirects", "0"))
 }
 
 func setUpDNAT(w *testbed) error {
-	if err := w.returnThroughEntry(); err != nil {
+	if err := w.routeThroughEntry(w.server, w.client); err != nil {
 		return err
 	}
-	rules := fmt.Sprintf(`table ip bench {
+	family := "ip"
+	if w.ipv6 {
+		family = "ip6"
+	}
+	rules := fmt.Sprintf(`table %[6]s bench {
 	chain prerouting {
 		type nat hook prerouting priority dstnat;
-		ip daddr %[1]v tcp dport %[2]d-%[3]d dnat to %[5]v
-		ip daddr %[1]v udp dport %[4]d dnat to %[5]v
+		%[6]s daddr %[1]v tcp dport %[2]d-%[3]d dnat to %[5]v
+		%[6]s daddr %[1]v udp dport %[4]d dnat to %[5]v
 	}
-}`, w.entry.Addr4(), httpPort, bulkPort, udpPort, w.server.Addr4())
+}`, w.addr(w.entry), httpPort, bulkPort, udpPort, w.addr(w.server), family)
 	cmd := exec.Command("nft", "-f", "-")
 	cmd.Stdin = strings.NewReader(rules)
 	_, err := w.entry.Run(cmd)
@@ -118,24 +127,26 @@ defaults
 	timeout server 1h
 listen requests
 	bind :%[1]d
-	server s %[3]v
+	bind :::%[1]d v6only
+	server s %[3]v:%[1]d
 listen transfers
 	bind :%[2]d
-	server s %[3]v
+	bind :::%[2]d v6only
+	server s %[3]v:%[2]d
 	%[4]s
 `
 
 // setUpHAProxy returns a function that starts HAProxy. The options apply to the port of the transfers.
 func setUpHAProxy(options string) func(*testbed) error {
 	return func(w *testbed) error {
-		proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(haproxyConfig, httpPort, bulkPort, w.server.Addr4(), options))
+		proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(haproxyConfig, httpPort, bulkPort, w.addr(w.server), options))
 		w.processes = []*launch.Child{proxy}
 		return err
 	}
 }
 
 func setUpProxy(w *testbed) error {
-	_, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
+	_, err := w.Start(w.entry, &proxyRole{To: w.addr(w.server).String()})
 	return err
 }
 
@@ -144,7 +155,7 @@ func setUpRedirect(w *testbed) error {
 	w.processes = w.Routers
 	return w.StartRouters(func(i int) launch.Role {
 		return &routerRole{
-			ID: w.Hosts[i].Name(), Addr: w.Hosts[i].Addr4(), Peers: reportAddrs(w.Hosts), Userspace: w.userspace,
+			ID: w.Hosts[i].Name(), Addr: w.addr(w.Hosts[i]), Peers: w.peers(), Userspace: w.userspace,
 			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil,
 		}
 	})
@@ -161,7 +172,7 @@ func setUpLocal(w *testbed) error {
 	if _, err := w.Start(w.entry, &serverRole{Name: w.servingName()}); err != nil {
 		return err
 	}
-	r := &routerRole{ID: w.entry.Name(), Addr: w.entry.Addr4(), Peers: reportAddrs(w.Hosts[:1]), Userspace: w.userspace}
+	r := &routerRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace}
 	if err := w.StartRouter(0, r); err != nil {
 		return err
 	}

@@ -103,7 +103,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
-	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults and -million")
+	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for -lab, the faults and -million")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
 	flag.Func("datapath", "for the faults, -million, -idle and -bindings, bpf (the default) or userspace", func(name string) error {

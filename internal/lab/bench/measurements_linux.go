@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"net/netip"
 	"os/exec"
 	"regexp"
 	"strconv"
@@ -185,7 +186,7 @@ func (w *testbed) runWrk(seconds float64, headers ...string) (*wrkResult, error)
 	for _, h := range headers {
 		args = append(args, "-H", h)
 	}
-	cmd := exec.CommandContext(w.Context(), "wrk", append(args, fmt.Sprintf("http://%v:%d/", w.target, httpPort))...)
+	cmd := exec.CommandContext(w.Context(), "wrk", append(args, fmt.Sprintf("http://%v/", netip.AddrPortFrom(w.target, httpPort)))...)
 	wrk, err := w.client.Spawn(cmd)
 	if err != nil {
 		return nil, err

@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -246,7 +247,7 @@ func (r *proxyRole) Run(ctx context.Context) error {
 			return err
 		}
 		context.AfterFunc(ctx, func() { ln.Close() })
-		to := fmt.Sprintf("%s:%d", r.To, port)
+		to := net.JoinHostPort(r.To, strconv.Itoa(port))
 		wg.Go(func() { acceptAll(ln, func(c net.Conn) { relay(c.(*net.TCPConn), to) }) })
 	}
 	launch.Ready()
