@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os/exec"
 	"strings"
+	"syscall"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -117,6 +118,10 @@ func setUpDNAT(w *testbed) error {
 // spliceOptions make HAProxy splice. By default it copies, and its option splice-auto gains much less.
 const spliceOptions = "option splice-request\noption splice-response"
 
+// haproxyParked is how many parked connections one HAProxy takes. It has two files for each, and a process may often
+// have only 20,000. The rest of maxconn is for the measurements.
+const haproxyParked = 7500
+
 const haproxyConfig = `global
 	maxconn 8000
 	maxpipes 500
@@ -143,6 +148,24 @@ func setUpHAProxy(options string) func(*testbed) error {
 		w.processes = []*launch.Child{proxy}
 		return err
 	}
+}
+
+func (f *forwarder) isHAProxy() bool { return f.needs == "haproxy" }
+
+// reloadHAProxy starts another HAProxy. The old one keeps its connections, and accepts no more.
+func (w *testbed) reloadHAProxy() error {
+	if err := w.processes[0].Signal(syscall.SIGUSR1); err != nil {
+		return err
+	}
+	if err := w.Await(launch.StartTimeout, func() error {
+		if _, err := w.callServer(w.client, w.target, cmdName, 1); !errors.Is(err, syscall.ECONNREFUSED) {
+			return errors.New("the old HAProxy still listens")
+		}
+		return nil
+	}); err != nil {
+		return err
+	}
+	return errors.Join(w.setUp(w), w.awaitServer())
 }
 
 func setUpProxy(w *testbed) error {

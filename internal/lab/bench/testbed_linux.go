@@ -61,6 +61,11 @@ func (w *testbed) build() error {
 	if err := w.setUp(w); err != nil {
 		return err
 	}
+	return w.awaitServer()
+}
+
+// awaitServer waits until the client reaches the right server.
+func (w *testbed) awaitServer() error {
 	return w.Await(launch.StartTimeout, func() error {
 		got, err := w.callServer(w.client, w.target, cmdName, 1)
 		if err != nil || got[0] != w.servingName() {
@@ -68,6 +73,25 @@ func (w *testbed) build() error {
 		}
 		return nil
 	})
+}
+
+// keepOpen parks connections through the forwarder. What HAProxy has no room for stays with its earlier processes.
+func (w *testbed) keepOpen(connections int) error {
+	park := func(n int) error {
+		_, err := w.park(parkingRole{To: slices.Repeat([]netip.Addr{w.target}, n), Command: cmdPark, Server: w.servingName()})
+		return err
+	}
+	for w.isHAProxy() && connections > haproxyParked {
+		n := min(connections-haproxyParked, haproxyParked)
+		if err := park(n); err != nil {
+			return err
+		}
+		if err := w.reloadHAProxy(); err != nil {
+			return err
+		}
+		connections -= n
+	}
+	return park(connections)
 }
 
 // addr returns a host's address of the testbed's family.
