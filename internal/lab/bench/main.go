@@ -93,7 +93,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
 	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, udplong, httpold, 10kb, 1gb (the last four run only if named)")
-	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
+	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2', 'bare engine, L2' or 'command, L2' (which is built from the current folder's module); may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})

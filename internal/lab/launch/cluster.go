@@ -138,10 +138,11 @@ func (c *Cluster) startRole(program string, h *lab.Host, r Role) (*Child, error)
 	if err != nil {
 		return nil, err
 	}
-	return c.startCommand(h, cmd)
+	return c.SpawnCommand(h, cmd)
 }
 
-func (c *Cluster) startCommand(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
+// SpawnCommand starts another program as a child, and does not wait for it. It sets the command's Stdout.
+func (c *Cluster) SpawnCommand(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
 	if err := c.ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -195,7 +196,7 @@ func (c *Cluster) startServer(h *lab.Host, config, program string, args ...strin
 	if err := os.WriteFile(filepath.Join(cmd.Dir, "server.conf"), []byte(config), 0o600); err != nil {
 		return nil, err
 	}
-	child, err := c.startCommand(h, cmd)
+	child, err := c.SpawnCommand(h, cmd)
 	if err != nil {
 		return nil, err
 	}
