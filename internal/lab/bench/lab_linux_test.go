@@ -1,8 +1,13 @@
 package main
 
 import (
+	"bufio"
 	"context"
+	"io"
+	"net"
+	"net/http"
 	"os"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -97,6 +102,34 @@ func TestLabRefusesAnUnknownForwarder(t *testing.T) {
 	lab.Require(t)
 	_, err := runLab(t.Context(), &options{rounds: 1, seconds: 0.1, forwarders: []string{direct, "carom,local"}})
 	require.ErrorContains(t, err, `no forwarder "carom,local"`)
+}
+
+// The lab silently skips a comparison whose forwarder or row it does not have.
+func TestComparisonsNameWhatExists(t *testing.T) {
+	for _, c := range slices.Concat(comparisons, userspaceComparisons()) {
+		for _, name := range []string{c.forwarder, c.base} {
+			require.True(t, slices.ContainsFunc(forwarders, func(f forwarder) bool { return f.name == name }), name)
+		}
+		require.True(t, slices.ContainsFunc(measurements, func(m measurement) bool { return slices.Contains(m.rows, c.row) }), c.row)
+	}
+}
+
+func TestServerHeedsHeaders(t *testing.T) {
+	for header, size := range map[string]int{closeHeader: len(httpBody), smallHeader: smallTransfer} {
+		t.Run(header, func(t *testing.T) {
+			client, server := net.Pipe()
+			defer client.Close()
+			go serveHTTP(server)
+			_, err := io.WriteString(client, "GET / HTTP/1.1\r\n"+header+"\r\n\r\n")
+			require.NoError(t, err)
+			response, err := http.ReadResponse(bufio.NewReader(client), nil)
+			require.NoError(t, err)
+			body, err := io.ReadAll(response.Body)
+			require.NoError(t, err)
+			require.Len(t, body, size)
+			require.True(t, response.Close)
+		})
+	}
 }
 
 func TestParseWrk(t *testing.T) {
