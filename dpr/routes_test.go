@@ -231,6 +231,19 @@ func TestCarriedConnectionIsNotIdle(t *testing.T) {
 	})
 }
 
+// Only its server's data can confirm such a connection, so the engine must see some.
+func TestCarriedConnectionThatNoLookupFindsIsConfirmed(t *testing.T) {
+	c := newCarriedConnection(t, "serving host", true)
+	c.socket = control.SocketUnknown
+	c.earnRoute()
+	for range 5 {
+		c.pass(time.Second)
+		c.upload(1, 100)
+	}
+	c.pass(3 * time.Minute)
+	require.Equal(t, 1, c.Stats().Flows[flowstate.Established])
+}
+
 func TestRoutesFollowThePeer(t *testing.T) {
 	atBothHosts(t, func(t *testing.T, c *carriedConnection) {
 		c.earnRoute()

@@ -155,8 +155,7 @@ func (r *ruleset) writeCarry(t *table) {
 	t.addRule("claimed", setMark(0), capture)
 	t.addRule("claimed_reply", setMark(markSteal), accept)
 
-	hopLimit := ipHeader(uint32(t.hopLimit), 1)
-	hasHops := slices.Concat(hopLimit, match{&expr.Cmp{Op: expr.CmpOpGt, Register: register, Data: []byte{1}}})
+	hasHops := append(ipHeader(uint32(t.hopLimit), 1), &expr.Cmp{Op: expr.CmpOpGt, Register: register, Data: []byte{1}})
 	noteBusy := slices.Concat(t.tuple(), updateSet(dynsetUpdate, setBusy))
 	t.addRule("midstream", in(t.tuple(), setPassed), hasHops, t.sendVia(), drop)
 	t.addOwnRule("midstream", r.ingressNames, r.peerAddrs(),
@@ -165,17 +164,25 @@ func (r *ruleset) writeCarry(t *table) {
 	t.addRule("midstream_reply", in(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), setMark(Mark), accept)
 	t.addClientWorkRules("carried_in")
 	t.addRule("carried_in", setMark(0), accept)
+	t.writeViaTrial(noteBusy)
+	r.writeRouteControl(t)
+}
 
-	// A segment that a firewall stops goes to the engine, whose packets pass none, and so do the next ones.
+// writeViaTrial adds the rules that notice whether the copies of sendVia get out. A segment that a firewall stops goes to
+// the engine, whose packets pass none, and so do the next ones.
+func (t *table) writeViaTrial(noteBusy match) {
 	t.addRule("try_via", t.sendVia(), in(t.tuple(), setPassed), noteBusy, drop)
 	t.addRule("try_via", fresh, jump("recall"))
-	t.addRule("postrouting", markIs(markCarried), goTo("carried_out"))
-	t.addRule("carried_out", t.tuple(), updateSet(dynsetAdd, setPassed), isNot(hopLimit, 0), accept)
-	t.addRule("carried_out", drop) // a control packet, or there was no room
-	// The firewall may answer with a reset, which would end the connection.
-	t.addRule("postrouting", knowsNoConnection, isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...), in(t.reverseTuple(), setVia), drop)
 
-	r.writeRouteControl(t)
+	// The firewall may answer with a reset, which would end the connection. It may have the mark of the copy.
+	isNotFromEngine := isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
+	t.addRule("postrouting", knowsNoConnection, isNotFromEngine, in(t.reverseTuple(), setVia), alive, drop)
+
+	t.addRule("postrouting", markIs(markCarried), goTo("carried_out"))
+	t.addRule("carried_out", leavesBy("lo"), drop) // A rule has changed the copy, which was then routed by its destination.
+	isSegment := isNot(ipHeader(uint32(t.hopLimit), 1), 0)
+	t.addRule("carried_out", t.tuple(), updateSet(dynsetAdd, setPassed), isSegment, setMark(Mark), accept)
+	t.addRule("carried_out", drop) // a control packet, or there was no room
 }
 
 // writeRouteControl adds the rules for the control packets that add and delete routes.

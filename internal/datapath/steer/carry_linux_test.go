@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -239,6 +240,7 @@ func TestFirewallThatBeginsToResetEndsNoConnection(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
 	r.setHeartbeats(t, setFresh, setAlive)
+	require.NoError(t, r.server.SetSysctl("net.ipv4.fwmark_reflect", "1"))
 	eachFamily(t, func(t *testing.T, a addrs) {
 		c := r.carry(t, a).via
 		require.True(t, r.isCarried(t, c, dprtest.ACK))
@@ -259,5 +261,33 @@ func TestFirewallThatBeginsToResetEndsNoConnection(t *testing.T) {
 			h := parse(b)
 			require.False(t, h.Proto == header.ProtoTCP && h.TCPFlags&header.RST != 0, dprtest.Describe(b))
 		}
+	})
+}
+
+// A chain of the type route does that if a rule changes the mark or DSCP.
+func TestReroutedCopiesAreNotCarried(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
+	r.changeTables(t, func(t *table) {
+		t.create()
+		hook := nlconn.Nested(unix.NFTA_CHAIN_HOOK, uint32Attr(unix.NFTA_HOOK_HOOKNUM, unix.NF_INET_LOCAL_OUT), uint32Attr(unix.NFTA_HOOK_PRIORITY, 0))
+		t.addChain("output", stringAttr(unix.NFTA_CHAIN_TYPE, "route"), hook)
+		t.addRule("output", leavesBy("eth0"), isTCP, match{
+			&expr.Immediate{Register: register, Data: [][]byte{{0x45, 0x48}, {0x64, 0x80}}[t.index()]}, // the version, and AF21
+			&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: register, Base: expr.PayloadBaseNetworkHeader, Len: 2},
+		})
+	}, "qos")
+	eachFamily(t, func(t *testing.T, a addrs) { require.False(t, r.isCarried(t, r.carry(t, a).via, dprtest.ACK)) })
+}
+
+func TestClientIsResetIfNoRouterReturns(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		c := r.carry(t, a).via
+		r.expect(t, stack, r.client, r.tcp(c.Src, c.Dst, dprtest.ACK))
+		r.expect(t, stack, r.server, r.tcp(c.Dst, c.Src, dprtest.RST))
 	})
 }
