@@ -157,10 +157,14 @@ func (r *ruleset) writeCarry(t *table) {
 
 	hasHops := append(ipHeader(uint32(t.hopLimit), 1), &expr.Cmp{Op: expr.CmpOpGt, Register: register, Data: []byte{1}})
 	noteBusy := slices.Concat(t.tuple(), updateSet(dynsetUpdate, setBusy))
-	t.addRule("midstream", in(t.tuple(), setPassed), hasHops, t.sendVia(), drop)
+	if !r.links.mayHaveFQ {
+		t.addRule("midstream", in(t.tuple(), setPassed), hasHops, t.sendVia(), drop)
+	}
 	t.addOwnRule("midstream", r.ingressNames, r.peerAddrs(),
 		in(t.tuple(), setTo), alive, t.loadRoute(t.src), t.storeRoute(t.dst), goTo("carried_in"))
-	t.addRule("midstream", in(t.tuple(), setVia), hasHops, alive, goTo("try_via"))
+	if !r.links.mayHaveFQ {
+		t.addRule("midstream", in(t.tuple(), setVia), hasHops, alive, goTo("try_via"))
+	}
 	t.addRule("midstream_reply", in(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), setMark(Mark), accept)
 	t.addClientWorkRules("carried_in")
 	t.addRule("carried_in", setMark(0), accept)
