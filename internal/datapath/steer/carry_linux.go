@@ -55,7 +55,7 @@ func (d *Device) CarryFrom(t Tuple, source netip.Addr) { d.addRoute(t, carryFrom
 func (d *Device) Recall(t Tuple) { d.sendOperation(t, recallRoute, 0, digest{}) }
 
 // HasCarried reports whether a route of CarryVia or CarryFrom was used within control.CarrierMemory.
-func (d *Device) HasCarried(t Tuple) bool { return d.sendOperation(t, askCarried, 0, digest{}) }
+func (d *Device) HasCarried(t Tuple) bool { return !d.sendOperation(t, askCarried, 0, digest{}) }
 
 func (d *Device) addRoute(t Tuple, operation byte, a netip.Addr) {
 	var b digest
@@ -214,7 +214,8 @@ func (r *ruleset) writeRouteControl(t *table) {
 		t.addRule("recall", in(t.tuple(), kind.set), t.tuple(), updateSet(dynsetDelete, kind.set),
 			t.tuple(), updateSet(dynsetDelete, setPassed), t.updateRoutes(dynsetDelete, kind.client))
 	}
-	t.addRule("control", operationIs(askCarried), in(t.tuple(), setBusy), drop)
+	// A drop is the cheaper answer, since an accepted packet wakes the router. So idle connections get it.
+	t.addRule("control", operationIs(askCarried), notIn(t.tuple(), setBusy), drop)
 	t.addRule("control", operationIs(askCarried), accept)
 	t.addRule("control", operationIs(recallRoute), jump("recall"))
 	t.addRule("control", operationIs(recallRoute), drop)
