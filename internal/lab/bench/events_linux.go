@@ -32,6 +32,7 @@ type event struct {
 	forbidsTakeover   bool // each host is heard by some of its peers throughout, so none may be taken over
 	deploys           bool // the first server closes its parked connections, and their clients dial again
 	ipv6              bool // it uses IPv6 even without -6
+	needsBPF          bool
 }
 
 var events = []event{
@@ -44,7 +45,7 @@ var events = []event{
 	{name: "stop", description: "every router in turn stopped, started again", seconds: 10, do: inTurn(func(c *faultCluster, i int) error {
 		return c.restartRouter(i, syscall.SIGTERM, c.sleepFunc(0))
 	})},
-	{name: "layout", description: "every router in turn replaced by a build with different BPF maps", seconds: 10, do: inTurn(func(c *faultCluster, i int) error {
+	{name: "layout", description: "every router in turn replaced by a build with different BPF maps", seconds: 10, needsBPF: true, do: inTurn(func(c *faultCluster, i int) error {
 		return c.restartRouter(i, syscall.SIGTERM, func() error { return relayout.Relayout(c.pinDir(i)) })
 	})},
 	{name: "away", description: "the first router killed, started 15 s later", seconds: 15, do: func(c *faultCluster) error {

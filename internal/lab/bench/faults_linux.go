@@ -49,6 +49,9 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	if err != nil {
 		return nil, err
 	}
+	if o.userspace && o.events == "" {
+		chosen = slices.DeleteFunc(chosen, func(e event) bool { return e.needsBPF })
+	}
 	connections, after := 500, 15*time.Second
 	if o.short {
 		connections, after = 60, 2*time.Second
