@@ -92,7 +92,8 @@ func TestFirewallJudgesResetsWithoutARouter(t *testing.T) {
 	arrives := func(from, to netip.Addr) bool {
 		reset := r.tcp(at(from, 30000), at(to, 80), dprtest.RST)
 		// The reset takes a detour, so it may come after the first sentinels.
-		return r.passes(t, r.client, reset) || r.passes(t, r.client, reset)
+		wasQuick := r.passes(t, r.client, reset)
+		return wasQuick || r.passes(t, r.client, reset)
 	}
 	for _, a := range []addrs{v4, v6} {
 		require.True(t, arrives(a.client, a.own))
