@@ -145,7 +145,10 @@ func (r *ruleset) writeCarry(t *table) {
 	}
 
 	// This is the engine's test for a predicted segment. If no router runs, the kernel also carries FINs and resets.
-	isPredicted := is(tcpFlags(header.SYN|header.FIN|header.RST|header.ACK), header.ACK)
+	// No rule can compare two fields, so a header that ends beyond its segment passes. That changes no state, and the
+	// receiver's TCP drops it.
+	hasMinHeader := atLeast(transport(tcpDataOffset, 1), header.TCPLen/4<<4)
+	isPredicted := slices.Concat(is(tcpFlags(header.SYN|header.FIN|header.RST|header.ACK), header.ACK), hasMinHeader)
 	t.addRule("claimed", t.fragment(), capture)
 	for _, suffix := range []string{"", "_reply"} {
 		chain, target := "claimed"+suffix, "midstream"+suffix
@@ -155,7 +158,7 @@ func (r *ruleset) writeCarry(t *table) {
 	t.addRule("claimed", setMark(0), capture)
 	t.addRule("claimed_reply", setMark(markSteal), accept)
 
-	hasHops := append(ipHeader(uint32(t.hopLimit), 1), &expr.Cmp{Op: expr.CmpOpGt, Register: register, Data: []byte{1}})
+	hasHops := atLeast(ipHeader(uint32(t.hopLimit), 1), 2)
 	noteBusy := slices.Concat(t.tuple(), updateSet(dynsetUpdate, setBusy))
 	if !r.links.mayHaveFQ {
 		t.addRule("midstream", in(t.tuple(), setPassed), hasHops, t.sendVia(), drop)

@@ -146,21 +146,33 @@ func TestKernelCarriesAsTheEngineWould(t *testing.T) {
 		all := r.carry(t, a)
 		twin := twinEngine(t, a, all)
 		random := rand.New(rand.NewPCG(1, 2))
-		for range 150 {
+		for range 200 {
 			c := []carriedTuple{all.via, all.to, all.from}[random.IntN(3)]
 			o := r.randomOptions(random)
+			headerLen := header.TCPLen + (len(o.TCPOptions)+3)&^3
+			if random.IntN(4) == 0 {
+				headerLen = 4 * random.IntN(16)
+				o.TCPOptions = nil
+				o.Payload = r.options(0, random.IntN(20)).Payload // so that the header may end beyond the segment
+			}
 			segment := dprtest.TCP(c.Src, c.Dst, o)
+			l4 := segment[parse(segment).L4:]
+			l4[tcpDataOffset] = byte(headerLen / 4 << 4)
 			_, carried := r.pass(t, c, segment)
 
 			isMidstream := o.Flags&(dprtest.SYN|dprtest.FIN|dprtest.RST|dprtest.ACK) == dprtest.ACK
 			isLastHop := c == all.via && o.TTL == 1
-			require.Equal(t, isMidstream && !isLastHop, carried != nil, dprtest.Describe(segment))
+			require.Equal(t, isMidstream && !isLastHop && headerLen >= header.TCPLen, carried != nil, dprtest.Describe(segment))
 			if carried == nil {
 				continue
 			}
 			p := dpr.NewPackets(1, dpr.MaxPacket)
 			p[0].Len = copy(p[0].Buf[p[0].Off:], segment)
 			twin.Process(p, time.Now())
+			if headerLen > len(l4) { // the one difference; see isPredicted
+				require.Equal(t, dpr.Drop, p[0].Verdict)
+				continue
+			}
 			require.Equal(t, map[carriedTuple]dpr.Verdict{all.via: dpr.ToPeer, all.to: dpr.ToStack, all.from: dpr.ToNetwork}[c], p[0].Verdict)
 			want := p[0].Bytes()
 			if c.isDelivered && a == v6 { // such a raw socket gets no IP header
