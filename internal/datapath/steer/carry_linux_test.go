@@ -210,6 +210,30 @@ func TestRoutesComeAndGo(t *testing.T) {
 	})
 }
 
+func TestConnectionWithoutRoomGoesThroughTheEngine(t *testing.T) {
+	t.Parallel()
+	const maxFlows = 2
+	r := newTestbed(t, Config{MaxFlows: maxFlows})
+	r.setHeartbeats(t, setFresh, setAlive)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		other := func(i uint16) Tuple { return Tuple{dpr.TCP, at(a.own, 80), at(a.client, 1000+i)} }
+		for i := range uint16(maxFlows * tuplesPerFlow) {
+			r.CarryFrom(other(i), a.foreign)
+		}
+		all := r.carry(t, a)
+		for _, c := range []carriedTuple{all.via, all.to, all.from} {
+			captured, _ := r.pass(t, c, r.tcp(c.Src, c.Dst, dprtest.ACK))
+			require.NotNil(t, captured, "%v", c)
+		}
+
+		r.Recall(other(0))
+		require.Eventually(t, func() bool { // The room may be free only after a sweep.
+			r.CarryTo(all.to.Tuple, a.own)
+			return r.isCarried(t, all.to, dprtest.ACK)
+		}, timeout, 50*tick)
+	})
+}
+
 func TestUnusedRouteHasCarriedNothing(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
