@@ -23,6 +23,7 @@ func TestGuestFQ(t *testing.T) {
 	fq := netlink.NewFq(netlink.QdiscAttrs{LinkIndex: eth0.Attrs().Index, Parent: netlink.HANDLE_ROOT})
 	require.NoError(t, r.server.Netlink().QdiscAdd(fq))
 	require.Eventually(t, func() bool { return !r.isCarried(t, c, dprtest.ACK) }, timeout, tick)
+	require.Eventually(t, func() bool { return r.logged("eth0 has the qdisc fq") == 1 }, timeout, tick)
 	require.NoError(t, r.server.Netlink().QdiscDel(fq))
 	require.Eventually(t, func() bool { return r.isCarried(t, c, dprtest.ACK) }, timeout, tick)
 
