@@ -5,35 +5,53 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 )
 
+// Linux answers ARP for an address by each card on its network, so a client's datagrams may come by either. Those that
+// come by any other card are left to the kernel.
 func TestOnlyACardOnTheSameNetworkIsAsTrusted(t *testing.T) {
-	a := netip.MustParseAddr("10.1.0.10")
+	t.Parallel()
 	for name, tt := range map[string]struct {
-		own       []string // on eth0
-		other     string   // on eth1
-		isTrusted bool
+		own   []string // on eth1; the first is the service's
+		other string   // on eth0, by which the client comes
+		want  receiver
 	}{
-		"the same network":       {[]string{"10.1.0.10/24"}, "10.1.0.11/24", true},
-		"the address is a /32":   {[]string{"10.1.0.10/32", "10.1.0.9/24"}, "10.1.0.11/24", true},
-		"a wider network":        {[]string{"10.1.0.10/24"}, "10.0.0.5/8", false},
-		"a narrower network":     {[]string{"10.1.0.10/16"}, "10.1.0.11/24", false},
-		"another that is shared": {[]string{"10.1.0.10/24", "10.2.0.10/24"}, "10.2.0.11/24", false},
+		"the same network":       {[]string{"10.3.0.10/24"}, "10.3.0.11/24", engine},
+		"the address is a /32":   {[]string{"10.3.0.10/32", "10.3.0.9/24"}, "10.3.0.11/24", engine},
+		"a wider network":        {[]string{"10.3.0.10/24"}, "10.0.0.5/8", stack},
+		"a narrower network":     {[]string{"10.3.0.10/16"}, "10.3.0.11/24", stack},
+		"another that is shared": {[]string{"10.3.0.10/24", "10.4.0.10/24"}, "10.4.0.11/24", stack},
+		"IPv6, the same network": {[]string{"fd06::10/64"}, "fd06::11/64", engine},
+		"IPv6, another network":  {[]string{"fd06::10/64"}, "fd07::11/64", stack},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := ruleset{
-				State:      State{Interfaces: []string{"eth0", "eth1"}, Services: []dpr.Service{{Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{a}}}},
-				interfaces: map[netip.Addr]string{a: "eth0"},
-				networks:   map[string][]netip.Prefix{"eth1": {netip.MustParsePrefix(tt.other)}},
+			r := newHosts(t)
+			for card, list := range map[string][]string{"eth1": tt.own, "eth0": {tt.other}} {
+				link, err := r.server.Netlink().LinkByName(card)
+				require.NoError(t, err)
+				for _, prefix := range list {
+					a, err := netlink.ParseAddr(prefix)
+					require.NoError(t, err)
+					a.Flags = unix.IFA_F_NODAD
+					require.NoError(t, r.server.Netlink().AddrAdd(link, a))
+				}
 			}
-			for _, p := range tt.own {
-				r.networks["eth0"] = append(r.networks["eth0"], netip.MustParsePrefix(p))
+			dns := at(netip.MustParsePrefix(tt.own[0]).Addr(), 53)
+			client := at(v4.client, 30000)
+			if dns.Addr().Is6() {
+				client = at(v6.client, 30000)
 			}
-			written := new(transaction).table(ipv4, "test")
-			r.writeOtherInterfaces(written)
-			require.Equal(t, tt.isTrusted, written.rules == 0, "a rule leaves eth1's datagrams to the kernel")
+			state := defaultState()
+			state.Services = append(state.Services, dpr.Service{Proto: dpr.UDP, Port: dns.Port(), Addrs: []netip.Addr{dns.Addr()}})
+			r.open(t, Config{})
+			require.NoError(t, r.Apply(state))
+			r.setHeartbeats(t, setFresh, setAlive)
+			require.True(t, r.Add(Tuple{dpr.UDP, client, dns}, 1))
+			r.expect(t, tt.want, r.client, r.udp(client, dns, 0))
 		})
 	}
 }
