@@ -1,12 +1,14 @@
 package steer
 
 import (
+	"errors"
 	"net"
 	"net/netip"
 	"testing"
 
 	"github.com/google/nftables"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -85,28 +87,59 @@ func TestResetsArriveWithoutARouter(t *testing.T) {
 	})
 }
 
+// sendInOrder sends from one processor. Each has its own queues in the kernel, so packets that take one way stay in order.
+func sendInOrder(t *testing.T, from *lab.Host, packets ...[]byte) {
+	require.NoError(t, from.Do(func() error {
+		var all, one unix.CPUSet
+		if err := unix.SchedGetaffinity(0, &all); err != nil {
+			return err
+		}
+		cpu := 0
+		for !all.IsSet(cpu) {
+			cpu++
+		}
+		one.Set(cpu)
+		sender, err := lab.NewSender()
+		if err != nil {
+			return err
+		}
+		defer sender.Close()
+		err = unix.SchedSetaffinity(0, &one)
+		for _, p := range packets {
+			err = errors.Join(err, sender.Send(p))
+		}
+		return errors.Join(err, unix.SchedSetaffinity(0, &all))
+	}))
+}
+
 func TestFirewallJudgesResetsWithoutARouter(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
 	require.NoError(t, r.Close())
-	arrives := func(from, to netip.Addr) bool {
-		reset := r.tcp(at(from, 30000), at(to, 80), dprtest.RST)
-		// The reset takes a detour, so it may come after the first sentinels.
-		wasQuick := r.passes(t, r.client, reset)
-		return wasQuick || r.passes(t, r.client, reset)
-	}
-	for _, a := range []addrs{v4, v6} {
-		require.True(t, arrives(a.client, a.own))
-		require.False(t, arrives(a.side.Next(), a.own), "its source is on the other interface's network")
-	}
+	const allowed, refused = 30000, 30001
 	r.changeTables(t, func(t *table) {
 		t.create()
 		t.addHook("input", unix.NF_INET_LOCAL_IN, 0)
-		t.addRule("input", arrivesBy("eth0"), isTCP, drop)
+		t.addRule("input", arrivesBy("eth0"), isTCP, ports(srcPortOffset, refused, refused), drop)
 	}, "firewall")
-	for _, a := range []addrs{v4, v6} {
-		require.False(t, arrives(a.client, a.own))
-	}
+	eth1, err := r.server.Netlink().LinkByName("eth1")
+	require.NoError(t, err)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		// The forged source is a neighbour on the other interface. A copy for an unknown one would never get out anyway.
+		forged := a.side.Next()
+		neighbour := netlink.Neigh{LinkIndex: eth1.Attrs().Index, State: netlink.NUD_PERMANENT, IP: forged.AsSlice(), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 1}}
+		require.NoError(t, r.server.Netlink().NeighAdd(&neighbour))
+
+		// Resets take a detour, on which the usual sentinels may overtake them. So the last one is the sentinel.
+		reset := func(from netip.Addr, port uint16) []byte { return r.tcp(at(from, port), at(a.own, 80), dprtest.RST) }
+		last := reset(a.client, allowed)
+		tap := openSocket(t, r.server, int(familyOfPacket(last).id), unix.IPPROTO_TCP)
+		sendInOrder(t, r.client, reset(forged, allowed), reset(a.client, refused), last)
+		require.Eventually(t, func() bool { return r.received(r.server, last) }, timeout, tick)
+		for _, b := range readAll(tap) {
+			require.Equal(t, string(last[len(last)-8:]), string(b[len(b)-8:]), "an earlier reset has arrived")
+		}
+	})
 }
 
 // A segment that has left untranslated is reset a round trip later, when the tables are back.
