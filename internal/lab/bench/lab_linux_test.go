@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -65,6 +66,22 @@ func TestLabComparesWithBaseline(t *testing.T) {
 	require.Len(t, r.Comparisons, 1)
 	require.Contains(t, r.Comparisons[0].What, "÷ baseline")
 	require.Len(t, r.Comparisons[0].Samples, 2)
+}
+
+func TestLabReportsErrorsWithoutRounds(t *testing.T) {
+	lab.Require(t)
+	const wrk = `#!/bin/sh
+echo '1000 requests in 1.00s, 3MB read'
+echo 'Socket errors: connect 0, read 3, write 0, timeout 0'
+echo 'Requests/sec: 1000'
+`
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "wrk"), []byte(wrk), 0o700))
+	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
+	r, err := runLab(t.Context(), &options{pairs: 2, seconds: 60, only: "http", forwarders: []string{direct, caromLocal}})
+	require.NoError(t, err)
+	require.Empty(t, r.Failures)
+	require.Contains(t, r.Notes, caromLocal+": wrk had 6 errors in 2000 requests.")
 }
 
 func TestLabMeasuresMaps(t *testing.T) {

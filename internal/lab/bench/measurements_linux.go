@@ -196,7 +196,13 @@ func (w *testbed) runWrk(seconds float64, headers ...string) (*wrkResult, error)
 	if err := wrk.Wait(); err != nil {
 		return nil, err
 	}
-	return parseWrk(wrk.Output())
+	result, err := parseWrk(wrk.Output())
+	if err != nil {
+		return nil, err
+	}
+	w.wrkRequests += result.requests
+	w.wrkErrors += result.errors
+	return result, nil
 }
 
 // parseWrk parses the output of wrk, which mentions errors only if there are any.

@@ -27,6 +27,8 @@ type testbed struct {
 	processes     []*launch.Child // the routers that run, or HAProxy
 	oldConns      []net.Conn      // the connections of measureOldConns
 	oldFrom       time.Time       // when they count as old
+
+	wrkRequests, wrkErrors float64 // of all runs of wrk
 }
 
 // newTestbed builds a testbed and waits until the client reaches a server through the
