@@ -138,7 +138,8 @@ func (c *routeCache) followPeers() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	former := c.paths
-	c.paths, c.next = c.appendPaths(c.next[:0]), former
+	c.paths = c.appendPaths(c.next[:0])
+	c.next = former
 	if slices.Equal(former, c.paths) {
 		return
 	}

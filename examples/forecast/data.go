@@ -118,7 +118,8 @@ func parseObservation(fields []string) (o observation, err error) {
 
 func checkGaps(seen []observation) error {
 	for i := 1; i < len(seen); i++ {
-		before, after := seen[i-1], seen[i]
+		before := seen[i-1]
+		after := seen[i]
 		if after.at.Sub(before.at) > maxGap {
 			return fmt.Errorf("line %d and line %d: nothing was observed from %s to %s: correct the year, or leave the older lines out",
 				before.line, after.line, before.at.Format(time.DateOnly), after.at.Format(time.DateOnly))

@@ -100,7 +100,8 @@ func (f *family) loadRoute(client uint32) match {
 func (f *family) updateRoutes(operation, client uint32) match {
 	value := &expr.Payload{DestRegister: routeRegister, Base: expr.PayloadBaseTransportHeader, Offset: controlDigest, Len: f.addrLen}
 	if operation == dynsetDelete { // the kernel wants a value even then
-		value.Base, value.Offset = expr.PayloadBaseNetworkHeader, f.src
+		value.Base = expr.PayloadBaseNetworkHeader
+		value.Offset = f.src
 	}
 	update := &expr.Dynset{Operation: operation, SetName: setRoutes, SrcRegKey: register, SrcRegData: routeRegister}
 	return append(f.routeKey(client), value, update)
@@ -118,7 +119,8 @@ func (f *family) storeRoute(offset uint32) match {
 	}
 	if f == ipv4 {
 		const checksumOffset = 10
-		store.CsumType, store.CsumOffset = expr.CsumTypeInet, checksumOffset
+		store.CsumType = expr.CsumTypeInet
+		store.CsumOffset = checksumOffset
 	}
 	return match{store}
 }
@@ -151,7 +153,8 @@ func (r *ruleset) writeCarry(t *table) {
 	isPredicted := slices.Concat(is(tcpFlags(header.SYN|header.FIN|header.RST|header.ACK), header.ACK), hasMinHeader)
 	t.addRule("claimed", t.fragment(), capture)
 	for _, suffix := range []string{"", "_reply"} {
-		chain, target := "claimed"+suffix, "midstream"+suffix
+		chain := "claimed" + suffix
+		target := "midstream" + suffix
 		t.addRule(chain, isPredicted, jump(target))
 		t.addRule(chain, is(tcpFlags(header.SYN), 0), hasAnyFlag(header.FIN|header.RST), stale, jump(target))
 	}

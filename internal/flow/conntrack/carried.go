@@ -36,9 +36,12 @@ func ForgetSegments(e *flowtable.Entry) { setSegments(e, 0) }
 
 // MayBeCarried reports whether a flow's next state depends only on segments with SYN, FIN or RST, and on queries.
 func MayBeCarried(e *flowtable.Entry) bool {
+	const watched = flagServerFIN | flagLatePacket | FlagRelayed
+	if e.Flags()&watched != 0 {
+		return false
+	}
 	isBusy := IsConnected(StateOf(e)) && HasEarnedRoute(e.Status())
-	isWatched := e.Flags()&(flagServerFIN|flagLatePacket|FlagRelayed) != 0
-	return (StateOf(e) == flowstate.Established || isBusy) && !isWatched
+	return StateOf(e) == flowstate.Established || isBusy
 }
 
 // IsCarried reports whether the kernel may have a route for a flow.

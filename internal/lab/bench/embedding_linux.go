@@ -62,7 +62,8 @@ func setUpCommand(w *testbed) error {
 
 // runBareEngine runs a router that is made of carom's parts, as examples/router is. Its process must end afterwards.
 func runBareEngine(ctx context.Context, cfg node.Config) error {
-	addrs, policy := []netip.Addr{cfg.Addr}, cfg.Services[0].Policy
+	addrs := []netip.Addr{cfg.Addr}
+	policy := cfg.Services[0].Policy
 	services := []dpr.Service{
 		{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: addrs, Policy: policy},
 		{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: addrs, Policy: policy},
