@@ -5,7 +5,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/linux/dnat"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 // A flowtable forwards the packets of a connection past all hooks. The replies of a container would leave untranslated,
@@ -15,11 +17,11 @@ const flowtableHazard = `this host takes no redirected clients, since a rule wit
 	`exempt the ports of all services in that rule, as in "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast", or use the BPF datapath`
 
 // MayOffloadReplies reports whether a flowtable may take the connections of a server in a container. The host must then
-// serve no redirected clients. Open and Run find that out.
+// serve no redirected clients. Open, Apply and Run find that out.
 func (d *Device) MayOffloadReplies() bool { return d.mayOffload.Load() }
 
-// inspectFlowtables looks for rules that fill a flowtable whatever the port is, on a host that translates destinations.
-// After an error the last result stays. The caller holds mu.
+// inspectFlowtables looks for rules that fill a flowtable whatever the port is, on a host that translates the
+// destination of a service. After an error the last result stays. The caller holds mu.
 func (d *Device) inspectFlowtables() error {
 	all := make([]byte, nftHeaderLen)
 	flowtables, err := d.nft.dump(nftKind(unix.NFT_MSG_GETFLOWTABLE), all)
@@ -40,11 +42,33 @@ func (d *Device) inspectFlowtables() error {
 			translates = true
 		}
 	}
+	if offloads && translates {
+		translates = d.mayTranslateService()
+	}
 	if offloads && !translates {
 		translates = d.legacy.mayExist() // The rules of legacy iptables are not in the list.
 	}
 	d.mayOffload.Store(offloads && translates)
 	return nil
+}
+
+// mayTranslateService reports whether a NAT rule of nftables may apply to a service. In doubt it does.
+func (d *Device) mayTranslateService() bool {
+	rules, err := d.nat.Read()
+	if err != nil {
+		return true
+	}
+	for _, s := range d.inspected {
+		for _, a := range s.Addrs {
+			if subnet.Is(a) { // A rule may name any address of the /64.
+				return true
+			}
+			for range rules.RangeTargets(uint8(s.Proto), dnat.Range{Addr: a, First: s.Port, Last: max(s.Port, s.PortEnd)}) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 type ruleTraits struct {

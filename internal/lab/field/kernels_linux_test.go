@@ -188,6 +188,7 @@ func TestGuestFlowtable(t *testing.T) {
 		play: func(s *site) {
 			h1, h2 := s.host(1), s.host(2)
 			h1.shell("nft delete table inet shortcut")
+			require.Contains(s.t, h2.mustCarom("check"), "flow add")
 			s.launchRouters()
 			s.awaitRedirect(h2) // It still passes clients on.
 			h1.awaitLine("doctor", "h2", "takes no redirected clients")
@@ -195,6 +196,32 @@ func TestGuestFlowtable(t *testing.T) {
 			s.exchangeOnAll()
 			h2.shell("nft delete table inet shortcut")
 			s.awaitRedirect(h1)
+		},
+	}.runAs(t, userspace)
+
+	// The servers are on the hosts, and only another port leads to a container.
+	situation{
+		name: "unrelated", hosts: 2, noNAT: true, manual: true,
+		warns: []string{"flow add", "table-full"},
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			for _, h := range s.hosts {
+				h.shell(`nft 'table inet shortcut {
+					flowtable fast { hook ingress priority 0; devices = { eth0 }; }
+					chain pass { type filter hook forward priority 0; ` + everything + `; }
+					chain publish { type nat hook prerouting priority dstnat; tcp dport 2222 dnat ip to 172.17.0.2:22; }
+				}'`)
+			}
+		},
+		play: func(s *site) {
+			h1, h2 := s.host(1), s.host(2)
+			require.NotContains(s.t, h2.mustCarom("check"), "flow add")
+			s.launchRouters()
+			s.awaitRedirect(h1)
+			require.Positive(s.t, s.countRedirects(h1, 8, s.hold))
+			s.exchangeOnAll()
+			h2.shell("nft add rule inet shortcut publish tcp dport 80 dnat ip to 172.17.0.2")
+			h1.awaitLine("doctor", "h2", "takes no redirected clients")
 		},
 	}.runAs(t, userspace)
 
