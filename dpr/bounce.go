@@ -123,15 +123,16 @@ func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 }
 
 // mayReply reports whether the packet's sender may get a reset or an ICMP error, and if so charges one to the rate limit.
-// Replies to multicast or unspecified addresses could be used against third parties (RFC 1122, section 3.2.2; RFC 4443,
-// section 2.4).
 func (s sender) mayReply(h *header.Packet) bool {
-	src := netip.AddrFrom16(h.Src).Unmap()
-	if src.IsUnspecified() || src.IsMulticast() || src.IsLoopback() || src == broadcast {
-		return false
-	}
 	const burst = 64
-	return s.errorLimiter.Allow(s.now, s.errorInterval, burst)
+	return hasOneSender(h) && s.errorLimiter.Allow(s.now, s.errorInterval, burst)
+}
+
+// hasOneSender reports whether a packet's source names one other host. Replies to any other source could be used against
+// third parties (RFC 1122, section 3.2.2; RFC 4443, section 2.4).
+func hasOneSender(h *header.Packet) bool {
+	src := netip.AddrFrom16(h.Src).Unmap()
+	return !src.IsUnspecified() && !src.IsMulticast() && !src.IsLoopback() && src != broadcast
 }
 
 var broadcast = netip.AddrFrom4([4]byte{255, 255, 255, 255})

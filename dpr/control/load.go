@@ -54,4 +54,7 @@ type Sockets struct {
 	// Opened is the number of connections that have been established so far; it may wrap.
 	// Nil if nobody counts them.
 	Opened *atomic.Uint32
+	// TakePlace reports whether Constraints.MaxConnections allows another connection, and if so keeps its place for the next
+	// SYN that the engine gives to the stack. Nil unless the kernel keeps that limit.
+	TakePlace func() bool
 }

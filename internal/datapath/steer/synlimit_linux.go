@@ -22,6 +22,11 @@ func (r *ruleset) writeSYNLimit(t *table) {
 	t.addRule("own_tcp", isSYN, goTo(chainLimited))
 	t.addRule(chainLimited, match{&expr.Counter{}})
 	t.addRule(chainLimited, alive, t.collides(), drop)
+	for _, s := range r.Services {
+		if r.Treatments[s.Name].MaxConnections > 0 { // The kernel would ignore the limit.
+			t.addRuleFor(chainLimited, t.dst, s.Addrs, toPortOf(s), fresh, drop)
+		}
+	}
 }
 
 // limitedSYNs counts the SYNs above the rate. The kernel's counters begin at 0 whenever the rules are written.

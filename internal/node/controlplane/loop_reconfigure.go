@@ -94,6 +94,9 @@ func (l *loop) replaceSpec(old, next revision) error {
 			}
 		}
 	}
+	if err := next.spec.CheckLimits(l.parts.Network); err != nil {
+		return fmt.Errorf("node: %w", err)
+	}
 	l.parts.Network.SetFrontends(next.frontendAddrs())
 	if err := l.applySpec(next); err != nil {
 		l.parts.Network.SetFrontends(old.frontendAddrs())

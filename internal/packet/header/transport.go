@@ -38,6 +38,12 @@ func (h TCP) Flags() uint8 { return h[13] }
 // Window returns the window field, unscaled.
 func (h TCP) Window() uint16 { return be.Uint16(h[14:]) }
 
+// Urgent returns the urgent pointer.
+func (h TCP) Urgent() uint16 { return be.Uint16(h[18:]) }
+
+// SetUrgent sets the urgent pointer. It leaves the checksum as it is.
+func (h TCP) SetUrgent(pointer uint16) { be.PutUint16(h[18:], pointer) }
+
 // Checksum returns the checksum field.
 func (h TCP) Checksum() uint16 { return be.Uint16(h[16:]) }
 

@@ -1,0 +1,90 @@
+package dpr
+
+import (
+	"github.com/carom-dpr/carom/internal/flow/conntrack"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A host with Constraints.MaxConnections has that many places. It alone counts them, so no report can be too old, and hosts
+// may have different limits. A connection takes its place with its SYN, and keeps it until the server's FIN or a reset. A SYN
+// that finds none waits at its entry host; see line.go.
+//
+// A SYN may be forged, so its handshake loses the place when it is overdue. The limit holds all the same: the ACK of such a
+// handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue.
+//
+// With BPF the kernel keeps the places, by the same rules; see internal/datapath/bpf/src/limit.h.
+
+// fullMark is in the urgent pointer of a refusal, and says that the host is full. An entry host that does not know the mark
+// merely tries the next host.
+const fullMark = 0xf011
+
+// admits reports whether this host may serve a client of its own. A direct client needs no place.
+func (c *callState) admits(j *job) bool {
+	return !c.balancer.isLimited() || c.isDirect(j) || c.takePlace(j)
+}
+
+// takePlace reports whether this host has room for a job's connection. If so, the caller must give the packet to the stack.
+func (c *callState) takePlace(j *job) bool {
+	if j.hasPlace || !c.balancer.isLimited() {
+		return true
+	}
+	count := &j.service.count
+	// The reservation keeps other goroutines from the place until the flow's entry counts.
+	reserved := count.Reserved.Add(1)
+	if sockets := count.Sockets.Load(); sockets != nil && sockets.TakePlace != nil {
+		j.hasPlace = sockets.TakePlace()
+	} else {
+		j.hasPlace = int(reserved+count.Local.Total()) <= c.balancer.MaxConnections
+	}
+	if !j.hasPlace {
+		count.Reserved.Add(-1)
+	}
+	return j.hasPlace
+}
+
+// settlePlace ends the reservation of takePlace, once the packet has its verdict.
+func (j *job) settlePlace() {
+	if j.hasPlace {
+		j.hasPlace = false
+		j.service.count.Reserved.Add(-1)
+	}
+}
+
+// doubtsSYNs reports whether over a quarter of the places have just gone to handshakes that were not completed. New ones then
+// hold no place, or a few forged SYNs in each second would keep all clients out.
+func (c *callState) doubtsSYNs(j *job) bool {
+	return c.balancer.isLimited() && int(j.service.count.CountOverdue(c.now)) > c.balancer.MaxConnections/4
+}
+
+// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
+func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
+	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&(header.SYN|header.RST) != 0 {
+		return false
+	}
+	return conntrack.IsUncountedHandshake(entry) && !c.admits(j)
+}
+
+// refuseAsFull turns a peer's SYN into a refusal for its entry host. The client must not see it. So it takes the tunnel even
+// if that is not known to work, and the SYN is dropped at a shared address, whose entry host may be any.
+func (s sender) refuseAsFull(p *Packet, j *job) {
+	entryHost := s.view.peer(s.view.entryHost[j.key.Addr])
+	if entryHost == nil || !s.view.foreign[j.key.Addr] {
+		s.hold(p)
+		return
+	}
+	s.replyReset(p, j.hdr)
+	j.hdr.Parse(p.Bytes())
+	segment := p.Bytes()[j.hdr.L4:]
+	header.TCP(segment).SetUrgent(fullMark)
+	header.PutChecksum(segment, header.ProtoTCP, &j.hdr.Src, &j.hdr.Dst)
+	setMark(p, j.hdr, refusalMark)
+	p.Verdict = ToPeer
+	p.Peer = entryHost.id
+	p.Mode = max(entryHost.mode, Tunnel)
+}
+
+// saysFull reports whether a refusal is that of refuseAsFull.
+func saysFull(p *Packet, h *header.Packet) bool {
+	return header.TCP(p.Bytes()[h.L4:]).Urgent() == fullMark
+}

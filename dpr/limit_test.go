@@ -1,0 +1,149 @@
+package dpr_test
+
+import (
+	"fmt"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// fullUrgent is how a serving host says on the wire that it has refused a SYN for lack of a place.
+const fullUrgent = 0xf011
+
+func withPort(a netip.AddrPort, offset int) netip.AddrPort {
+	return netip.AddrPortFrom(a.Addr(), a.Port()+uint16(offset))
+}
+
+// constrainWeb gives the service web constraints, and the hosts h1 and peers.
+func (b *fixture) constrainWeb(c control.Constraints, peers ...string) {
+	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}}
+	for _, id := range peers {
+		hosts = append(hosts, lb.Host{ID: id, Weight: 1})
+	}
+	require.NoError(b.t, b.Control().Placement.SetSnapshot("web", b.policy, &lb.Snapshot{Hosts: hosts}, &c, b.now))
+}
+
+// eachLimitedHost runs a test on a host with a limit, for each way by which peers redirect to it.
+func eachLimitedHost(t *testing.T, limit int, test func(t *testing.T, plan func(i int) *connection)) {
+	for _, r := range []route{viaL2, viaTunnelAndBack} {
+		for i, from := range []netip.AddrPort{client, client6} {
+			t.Run(fmt.Sprintf("%s, IPv%d", r.name, 4+2*i), func(t *testing.T) {
+				x := newNATFixture(t, dpr.Config{}, true)
+				x.constrainWeb(control.Constraints{MaxConnections: limit})
+				test(t, func(i int) *connection { return x.plan(r, withPort(from, i)) })
+			})
+		}
+	}
+}
+
+func (c *connection) open() *connection {
+	c.t.Helper()
+	c.sendSYN()
+	return c.accept()
+}
+
+// halfOpen leaves the connection without its client's ACK.
+func (c *connection) halfOpen() *connection {
+	c.t.Helper()
+	c.sendSYN()
+	c.server(syn|ack, 0)
+	c.setSocket(control.SocketOpening)
+	return c
+}
+
+func (c *connection) requireFull() {
+	c.t.Helper()
+	p := c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn, Seq: c.seq}))
+	c.requireForward(p, map[string]string{"": "h2", "h3": "h3"}[c.route.via])
+	require.GreaterOrEqual(c.t, p.Mode, dpr.Tunnel, "the client must not see the refusal")
+	require.Equal(c.t, refusalOf(c.outer, c.seq, fullUrgent)[p.Len-header.TCPLen:], p.Bytes()[p.Len-header.TCPLen:])
+}
+
+// refusalOf returns the marked reset with which a peer refuses a SYN.
+func refusalOf(ends dpr.FlowKey, isn uint32, urgent uint16) []byte {
+	b := dprtest.TCP(ends.Frontend, ends.Client, dprtest.Options{Flags: rstAck, Ack: isn + 1, Window: refusalWindow})
+	var h header.Packet
+	h.Parse(b)
+	header.TCP(b[h.L4:]).SetUrgent(urgent)
+	header.PutChecksum(b[h.L4:], header.ProtoTCP, &h.Src, &h.Dst)
+	return b
+}
+
+func TestPlaceIsTakenFromSYNToServersFIN(t *testing.T) {
+	eachLimitedHost(t, 2, func(t *testing.T, plan func(int) *connection) {
+		first := plan(0).open()
+		plan(1).halfOpen()
+		plan(2).requireFull()
+
+		first.client(finAck, 0)
+		first.server(ack, 100)
+		plan(2).requireFull() // The server still works for its client.
+		first.server(finAck, 0)
+		plan(2).open()
+		plan(3).requireFull()
+		require.EqualValues(t, 3, first.Stats().Services["web"].RedirectedIn)
+	})
+}
+
+func TestResetFreesPlace(t *testing.T) {
+	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+		plan(0).open().client(rst, 0)
+		plan(1).halfOpen().client(rst, 0)
+		plan(2).open()
+	})
+}
+
+func TestSYNOnOpenConnectionIsNotRefusedAsFull(t *testing.T) {
+	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+		c := plan(0).open()
+		c.request(dprtest.Options{Flags: syn, Seq: 77}) // A refusal would make the entry host forget the connection.
+	})
+}
+
+func TestOverdueHandshakeLosesItsPlace(t *testing.T) {
+	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+		late := plan(0).halfOpen()
+		plan(1).requireFull()
+		late.wait(3 * time.Second)
+		other := plan(1).open()
+
+		lateACK := dprtest.TCP(late.outer.Client, late.outer.Frontend, dprtest.Options{Flags: ack, Seq: late.seq, Ack: late.ack})
+		require.Equal(t, dpr.Drop, late.inject(lateACK).Verdict, "the server would have two connections")
+		other.close()
+		require.Equal(t, dpr.ToStack, late.inject(lateACK).Verdict)
+		plan(2).requireFull()
+	})
+}
+
+func TestForgedSYNsKeepNoClientOut(t *testing.T) {
+	eachLimitedHost(t, 4, func(t *testing.T, plan func(int) *connection) {
+		for i := range 50 { // ten a second
+			forged := plan(100 + i)
+			if p := forged.inject(dprtest.TCP(forged.outer.Client, forged.outer.Frontend, dprtest.Options{Flags: syn})); p.Verdict == dpr.ToStack {
+				forged.kernel.sockets[endsIn(p)] = control.SocketOpening
+			}
+			forged.advance(100 * time.Millisecond)
+		}
+		for i := range 4 {
+			plan(i).open()
+		}
+		plan(4).requireFull()
+	})
+}
+
+func TestDirectClientComesOnTopOfLimit(t *testing.T) {
+	x := newNATFixture(t, dpr.Config{}, true)
+	monitor := netip.MustParseAddrPort("192.0.2.77:40000")
+	x.constrainWeb(control.Constraints{MaxConnections: 1, Direct: []netip.Prefix{netip.PrefixFrom(monitor.Addr(), 32)}})
+	require.Equal(t, dpr.ToStack, x.fromNetwork(tcpFrom(client, syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToEngine, x.fromNetwork(tcpFrom(withPort(client, 1), syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, x.fromNetwork(tcpFrom(monitor, syn, 1, 0)).Verdict)
+}

@@ -1,0 +1,217 @@
+package dpr_test
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A burst is the clients of an entry host whose one place is taken. They are numbered from 0. It plays the peers, too.
+type burst struct {
+	handshake
+	room     map[string]int // the free places of the peers
+	noServer string         // a peer that refuses without being full
+	offers   int
+	served   []string // such as "3 at h2"
+	refused  []int
+}
+
+// newBurst returns a burst whose peers h2, h3 and so on are full. The policy chooses h2.
+func newBurst(h handshake, numPeers int, c control.Constraints) *burst {
+	var names []string
+	var peers []dpr.Peer
+	for i := range numPeers {
+		names = append(names, fmt.Sprint("h", i+2))
+		peers = append(peers, dpr.Peer{Name: names[i]})
+	}
+	require.NoError(h.t, h.Control().SetPeers(peers))
+	h.constrainWeb(control.Constraints{MaxConnections: 1})
+	h.choose("self")
+	require.Equal(h.t, dpr.ToStack, h.fromNetwork(tcpFrom(withPort(h.from, -1), syn, 1000, 0)).Verdict)
+	c.MaxConnections = 1
+	h.constrainWeb(c, names...)
+	h.choose("h2")
+	return &burst{handshake: h, room: map[string]int{}}
+}
+
+func (c *burst) dial(i int) { c.deliver(c.fromNetwork(tcpFrom(withPort(c.from, i), syn, 1000, 0))) }
+
+func (c *burst) deliver(p dpr.Packet) {
+	c.t.Helper()
+	ends := endsIn(p)
+	number := func(a netip.AddrPort) int { return int(a.Port() - c.from.Port()) }
+	switch p.Verdict {
+	case dpr.ToStack:
+		c.served = append(c.served, fmt.Sprint(number(ends.Client), " at h1"))
+	case dpr.ToNetwork:
+		require.NoError(c.t, dprtest.Check(p.Bytes()))
+		c.refused = append(c.refused, number(ends.Frontend))
+	case dpr.ToPeer:
+		c.offers++
+		peer := "h2"
+		for i := 3; c.PeerID(peer) != p.Peer; i++ {
+			peer = fmt.Sprint("h", i)
+		}
+		switch {
+		case peer == c.noServer:
+			c.deliver(c.fromPeer(peer, refusalOf(ends, 1000, 0)))
+		case c.room[peer] == 0:
+			c.deliver(c.fromPeer(peer, refusalOf(ends, 1000, fullUrgent)))
+		default:
+			c.room[peer]--
+			c.served = append(c.served, fmt.Sprint(number(ends.Client), " at ", peer))
+		}
+	}
+}
+
+// run lets time pass in steps of a millisecond.
+func (c *burst) run(d time.Duration) {
+	pkts := dpr.NewPackets(1, 2048)
+	for end := c.now.Add(d); c.now.Before(end); c.now = c.now.Add(time.Millisecond) {
+		for c.TakeDeferred(pkts, c.now) > 0 {
+			c.deliver(pkts[0])
+		}
+	}
+}
+
+func (c *burst) dialEach(n int) {
+	for i := range n {
+		c.dial(i)
+		c.run(time.Millisecond)
+	}
+}
+
+func TestLineServesInOrderWhereverAPlaceIsFree(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		c.dialEach(4)
+		c.run(time.Second)
+		require.Empty(t, c.served)
+		require.Equal(t, 4, c.Stats().Services["web"].Queued)
+
+		c.room["h3"] = 1
+		c.dial(4) // It must not overtake.
+		c.run(20 * time.Millisecond)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(withPort(c.from, -1), rst, 1001, 0)).Verdict)
+		c.run(20 * time.Millisecond)
+		c.room["h2"] = 3
+		c.run(20 * time.Millisecond)
+		require.Equal(t, []string{"0 at h3", "1 at h1", "2 at h2", "3 at h2", "4 at h2"}, c.served)
+		require.Empty(t, c.refused)
+
+		stats := c.Stats()
+		require.Equal(t, dpr.ServiceStats{Served: 2, RedirectedOut: 4}, stats.Services["web"], "each client counts once")
+		require.Zero(t, stats.Redispatched)
+		require.Zero(t, h.helped(), "a full peer is no faulty one")
+	})
+}
+
+func TestWaitingClientIsOneChoice(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		choices := 0
+		counting := lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
+			return lb.PickerFunc(func(lb.Flow, time.Duration) lb.Choice { choices++; return s.Choose(1) })
+		})
+		hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "h3", Weight: 1}}
+		require.NoError(t, c.Control().Placement.SetSnapshot("web", counting, &lb.Snapshot{Hosts: hosts}, nil, c.now))
+		for range 3 { // The client retransmits its SYN.
+			c.dial(0)
+			c.run(time.Second)
+		}
+		c.room = map[string]int{"h2": 1, "h3": 1}
+		c.dial(0)
+		c.run(20 * time.Millisecond)
+		c.dial(0)
+		require.Len(t, c.served, 1)
+		require.Equal(t, 1, choices)
+	})
+}
+
+func TestLineThatStandsMakesFewOffers(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		c.dialEach(300)
+		c.offers = 0
+		c.run(time.Second)
+		require.InDelta(t, 100, c.offers, 30)
+
+		c.room["h3"] = 300
+		c.run(50 * time.Millisecond)
+		require.Len(t, c.served, 300, "and one that moves makes many")
+	})
+}
+
+func TestLineFindsTheOneFreeHostOfMany(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 12, control.Constraints{})
+		c.noServer = "h4"
+		c.dialEach(1)
+		c.run(time.Second)
+		c.room["h13"] = 1
+		c.run(110 * time.Millisecond)
+		require.Equal(t, []string{"0 at h13"}, c.served)
+	})
+}
+
+func TestLineRefusesAfterTenSecondsAndBeyondItsLength(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 1, control.Constraints{})
+		last := 0
+		for ; len(c.refused) == 0; last++ {
+			c.dial(last)
+		}
+		require.Equal(t, 1024, c.Stats().Services["web"].Queued)
+		c.run(9900 * time.Millisecond)
+		require.Equal(t, []int{last - 1}, c.refused)
+		c.run(200 * time.Millisecond)
+		require.Len(t, c.refused, 1025, "the limit on resets must not make a client wait again")
+		require.True(t, slices.IsSorted(c.refused[1:]))
+		require.Equal(t, dpr.ServiceStats{Served: 1, Refused: 1025}, c.Stats().Services["web"])
+	})
+}
+
+func TestPersistentClientWaitsForItsOwnHost(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{
+			Persistence: time.Minute,
+			Hosts: []control.Candidate{
+				{Hash: 1, Availability: control.Usable},
+				{ID: "h2", Hash: 2, Availability: control.Usable},
+				{ID: "h3", Hash: 3, Availability: control.Usable},
+			},
+		})
+		c.room["h3"] = 2
+		c.dialEach(1)
+		c.run(time.Second)
+		require.Empty(t, c.served)
+
+		c.choose("h3")
+		other := netip.MustParseAddrPort("192.0.2.77:40001")
+		if c.from.Addr().Is6() {
+			other = netip.MustParseAddrPort("[2001:db8:d::77]:40001")
+		}
+		c.deliver(c.fromNetwork(tcpFrom(other, syn, 1000, 0)))
+		c.room["h2"] = 1
+		c.run(20 * time.Millisecond)
+		require.Equal(t, []string{"1 at h3", "0 at h2"}, c.served)
+	})
+}
+
+func TestHostWithoutLimitServesWhomAFullPeerRefuses(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := &burst{handshake: h}
+		c.dial(0)
+		c.run(2 * time.Millisecond)
+		require.Equal(t, []string{"0 at h1"}, c.served)
+	})
+}

@@ -1,0 +1,96 @@
+/* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
+
+/* limit.h: keeps the connections of a service within its limit; see dpr/limit.go.
+ *
+ * A handshake holds its place for WORK_TICKS, in the slot of its SYN's tick. Several processors may want the last place,
+ * so each first counts itself in, then reads the count, and backs out if that is too high. */
+
+#define READ_ONCE(x) (*(volatile typeof(x) *)&(x))
+
+/* keeps_limit tells whether a service's limit is in force. It is while the router runs or restarts. */
+static __always_inline int keeps_limit(struct load *l)
+{
+	struct router *r;
+
+	if (!l->limit)
+		return 0;
+	r = get_router();
+	return heartbeat_fresh(r) || (r && bpf_ktime_get_ns() < r->wait_until);
+}
+
+/* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. takePlace in limit_linux.go does
+ * the same for this host's clients. */
+static __always_inline int take_place(struct load *l, __u32 tick)
+{
+	__s32 *slot = &l->opening[tick % WORK_SLOTS];
+	__s32 overdue, held = 1;
+
+	__sync_fetch_and_add(slot, 1);
+	overdue = READ_ONCE(l->opening[(tick - 2) % WORK_SLOTS]);
+	if (overdue <= (__s32)(l->limit / 4)) /* Otherwise SYNs are being forged, and the others hold no place. */
+		held = READ_ONCE(*slot) + READ_ONCE(l->opening[(tick - 1) % WORK_SLOTS]) + overdue;
+	/* This is read last, since a handshake is counted here before it leaves its slot. */
+	if (held + READ_ONCE(l->connections) <= (__s32)l->limit)
+		return 1;
+	__sync_fetch_and_add(slot, -1);
+	return 0;
+}
+
+/* begins_handshake tells whether a packet is the first SYN of a connection. e is its entry, or 0. */
+static __always_inline int begins_handshake(struct nat_summary *sum, struct packet *p, struct nat_entry *e)
+{
+	return is_syn(p) && (!e || (is_closed(e->flags) && !is_recent(sum, e->opening_at)));
+}
+
+/* admit_syn tells whether a handshake may begin, and sets tick if it has a place. The engine has taken the places of this
+ * host's own clients, and has none for direct ones. */
+VERIFIED_ALONE int admit_syn(struct packet *p, __u32 load_index, __u32 *tick)
+{
+	struct nat_summary *sum = get_nat_summary();
+	struct load *l;
+
+	if (!p || !sum || !tick)
+		return 1;
+	l = load_at(sum, load_index);
+	if (!keeps_limit(l))
+		return 1;
+	if (!p->redirected && READ_ONCE(l->granted) <= 0)
+		return 1;
+	*tick = sum->work_clock;
+	if (p->redirected)
+		return take_place(l, *tick);
+	__sync_fetch_and_add(&l->granted, -1);
+	return 1;
+}
+
+/* admit_connection is called when a client's segment has completed a handshake. If the server has no room for that, it
+ * undoes the completion and returns 0. Only this makes the limit exact, since it depends on a single counter. */
+static __always_inline int admit_connection(struct nat_summary *sum, struct packet *p, struct nat_entry *e)
+{
+	struct load *l = load_of(sum, e);
+	const int needs_place = p->redirected || e->opening_at;
+
+	if (needs_place && keeps_limit(l) && READ_ONCE(l->connections) > (__s32)l->limit) {
+		nat_change_flags(sum, e, 0, NAT_ASSURED);
+		return 0;
+	}
+	nat_set_opening(sum, e, 0);
+	return 1;
+}
+
+/* is_limited tells whether a service has a limit. */
+static __always_inline int is_limited(struct service *s)
+{
+	struct nat_summary *sum = get_nat_summary();
+
+	return sum && load_at(sum, s->load_index)->limit;
+}
+
+/* capture_full_syn passes a peer's SYN that has found no place to the engine, which refuses it. Without an engine the
+ * SYN is dropped. So is one for a shared address, which the engine would take for a client's. */
+static __always_inline int capture_full_syn(struct __sk_buff *skb, struct packet *p)
+{
+	if (p->entry_peer && heartbeat_fresh(get_router()))
+		bpf_tail_call(skb, &engine_prog, 0);
+	return drop(STAT_HELD);
+}
