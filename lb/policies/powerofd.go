@@ -9,7 +9,7 @@ import (
 
 // PowerOfD is the power of d choices. It compares D hosts: this
 // host, whose count is exact, and random others. The connection goes to another host only
-// if that saves at least Gain connections. If this host may not get connections, the
+// if that saves at least Gain connections, and never if this host has none. If this host may not get connections, the
 // lightest of D random peers gets it; if no peer may, this host serves it.
 //
 // Sources: Azar, Broder, Karlin and Upfal, "Balanced Allocations", SIAM J. Comput. 29(1),
@@ -87,7 +87,7 @@ func (p *powerOfD) LocalQuota() int {
 }
 
 // marginFor returns how many more connections this host may have and still serve the new one. It is limited
-// so that localOr can multiply it by a weight.
+// so that sums with it cannot overflow.
 func marginFor(gain, def int) int64 {
 	if gain <= 0 {
 		gain = def
