@@ -7,9 +7,39 @@ import (
 	"net/http"
 	"net/http/httptest"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/admin"
 )
+
+// A program adds the node's metrics to the registry that it serves already.
+func ExampleCollector() {
+	n, err := node.Start(node.Config{
+		Keys: []string{"a secret that all hosts share"}, Logger: slog.New(slog.DiscardHandler),
+		Services: []node.Service{{Name: "web"}}, // without a port, the host serves alone
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer n.Close()
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "shop_orders_total", Help: "Orders taken."}))
+	registry.MustRegister(admin.Collector(n))
+
+	families, err := registry.Gather() // in a program: promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, f := range families { // A host that has a router has many more.
+		fmt.Println(f.GetName())
+	}
+	// Output:
+	// carom_build_info
+	// carom_decision_duration_seconds
+	// carom_router_running
+	// shop_orders_total
+}
 
 func ExampleHandler() {
 	n, err := node.Start(node.Config{
