@@ -101,7 +101,7 @@ func (h *Host) receiveLoop() error {
 	for {
 		n, err := h.cfg.Wire.Read(pkts)
 		for i := range pkts[:n] {
-			h.handleInbound(&pkts[i])
+			h.Receive(&pkts[i])
 		}
 		if err != nil {
 			return err
@@ -109,8 +109,8 @@ func (h *Host) receiveLoop() error {
 	}
 }
 
-// handleInbound handles one packet from the wire.
-func (h *Host) handleInbound(p *dpr.Packet) {
+// Receive handles one packet as if it came from the wire, whatever its destination. It does not keep the packet.
+func (h *Host) Receive(p *dpr.Packet) {
 	if !h.capture(p, false) {
 		completeChecksum(p)
 		h.wire.inject(p.Bytes())

@@ -450,7 +450,7 @@ func FuzzHandleInbound(f *testing.F) {
 		copy(pkts[0].Buf[pkts[0].Off:], b)
 		pkts[0].Len = len(b)
 		pkts[0].GSO = dpr.GSO{NeedsCsum: true, CsumStart: start, CsumOffset: offset}
-		h.handleInbound(&pkts[0])
+		h.Receive(&pkts[0])
 		_, _ = h.TUN().Write(pkts)
 		h.drain()
 	})
