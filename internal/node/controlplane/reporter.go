@@ -112,6 +112,13 @@ func (r *reporter) listInside(node netip.Addr, own *frontends.Own) []netip.Prefi
 // report replaces this host's entry in the load table. It also gives the notifier the services of the specification.
 func (r *reporter) report(st *loopState) error {
 	sp := st.spec
+	var watchable []notices.ServiceConfig
+	for _, service := range sp.Services {
+		load := r.guards.Of(service.Name).Load(service.Load)
+		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
+	}
+	r.notifier.SetServices(watchable)
+
 	self := sp.OwnReport()
 	self.Incarnation = r.incarnation
 	self.State = st.reportedState()
@@ -121,6 +128,7 @@ func (r *reporter) report(st *loopState) error {
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns = r.engine.Control().Load.Service(service.Name).Serving
+		service.OwnLoad = r.notifier.OwnLoad(service.Name)
 		service.Full = st.isTableFull || st.isBlocked // In both cases, this host cannot serve redirected flows.
 		service.Bridged = st.isBridged
 		service.Draining = st.drains.Services[service.Name] != status.Drain{}
@@ -133,12 +141,6 @@ func (r *reporter) report(st *loopState) error {
 		service.Slow = health.Slow
 		service.Unchecked = health.Unchecked
 	}
-	var watchable []notices.ServiceConfig
-	for _, service := range sp.Services {
-		load := r.guards.Of(service.Name).Load(service.Load)
-		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
-	}
-	r.notifier.SetServices(watchable)
 	return r.table.SetSelf(self)
 }
 
