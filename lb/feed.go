@@ -40,10 +40,10 @@ type Feed struct {
 	// Idle counts the open connections that are not active, and Waiting those that wait. They are valid while Notice has
 	// a count, or if Host.Age is 0. They are zero for peers that are not watched, and for a local host that does not count.
 	Idle, Waiting Gauge
-	// HasOwnLoad says that the host's program reports a load of its own, which [Host.Waiting] returns. While the gauge
-	// Waiting is not valid, OwnLoad stands in for it: the load as the host has last reported it.
+	// HasOwnLoad says that the host's program reports a load of its own, which [Host.Waiting] returns.
 	HasOwnLoad bool
-	OwnLoad    uint32
+	// OwnLoad is that load as the host has last reported it. It stands in for the gauge Waiting while that is not valid.
+	OwnLoad uint32
 	// OpenIsOwnLoad says that the program reports its load in place of its connections, so that [Host.Waiting] returns
 	// the same as [Host.Open].
 	OpenIsOwnLoad bool
