@@ -1,6 +1,9 @@
 package dpr
 
-import "github.com/carom-dpr/carom/internal/flow/flowtable"
+import (
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+)
 
 // UDP has no handshake, but the choice of a host is provisional all the same until its server has answered. If no
 // server listens at a peer, that peer marks its "port unreachable", and sends it to the entry host. If another host can
@@ -21,6 +24,7 @@ func (r *redispatcher) onPortUnreachable(key *flowtable.Key) (mustDrop bool) {
 	if a.Peer == ThisHost {
 		return true // An earlier error has made the flow leave the peer.
 	}
+	r.note(j, NoPeer, control.Refused) // until the client repeats its datagram
 	if r.balancer.twin != nil {
 		return false // The browser goes back to TCP, and keeps its session.
 	}
