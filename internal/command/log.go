@@ -1,7 +1,9 @@
 package command
 
 import (
+	"bufio"
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"log/slog"
@@ -14,6 +16,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
@@ -91,31 +95,63 @@ func (j journal) Write(line []byte) (int, error) {
 // An asyncWriter buffers lines for a writer that may be slow or hang, so that logging never blocks. When maxQueuedLines
 // are waiting, further lines are lost, and it logs how many.
 type asyncWriter struct {
-	to    io.Writer
-	lines chan []byte
-	lost  atomic.Uint64
-	done  chan struct{}
+	to      io.Writer
+	lines   chan []byte
+	lost    atomic.Uint64
+	room    chan struct{} // signalled after each write
+	closing chan struct{}
+	done    chan struct{}
 }
 
 const (
 	maxQueuedLines = 1000
+	// maxWrite is how many bytes of whole lines go into one write. A pipe keeps that many together (PIPE_BUF).
+	maxWrite = 4096
 	// flushTimeout is how long close waits for the last lines.
 	flushTimeout = time.Second
 )
 
 // newAsyncWriter returns one that the caller must close.
 func newAsyncWriter(to io.Writer) *asyncWriter {
-	s := &asyncWriter{to: to, lines: make(chan []byte, maxQueuedLines), done: make(chan struct{})}
+	s := &asyncWriter{
+		to: to, lines: make(chan []byte, maxQueuedLines),
+		room: make(chan struct{}, 1), closing: make(chan struct{}), done: make(chan struct{}),
+	}
 	go func() {
 		defer close(s.done)
-		for line := range s.lines {
-			_, _ = s.to.Write(line)
-			if n := s.lost.Swap(0); n > 0 {
-				fmt.Fprintf(s.to, "%d lines of the log were lost, since its reader was too slow\n", n)
+		out := bufio.NewWriterSize(to, maxWrite)
+		for {
+			select {
+			case line := <-s.lines:
+				s.writeLine(out, line)
+			case <-s.closing:
+				for len(s.lines) > 0 {
+					s.writeLine(out, <-s.lines)
+				}
+				return
 			}
 		}
 	}()
 	return s
+}
+
+// writeLine adds a line to out, and flushes that unless further lines are waiting.
+func (s *asyncWriter) writeLine(out *bufio.Writer, line []byte) {
+	flush := func() {
+		_ = out.Flush()
+		out.Reset(s.to) // an error must not end the log
+		cadence.Signal(s.room)
+	}
+	if len(line) > out.Available() {
+		flush()
+	}
+	_, _ = out.Write(line)
+	if n := s.lost.Swap(0); n > 0 {
+		fmt.Fprintf(out, "%d lines of the log were lost, since its reader was too slow\n", n)
+	}
+	if len(s.lines) == 0 {
+		flush()
+	}
 }
 
 // Write implements io.Writer. It never blocks.
@@ -128,11 +164,30 @@ func (s *asyncWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// close returns when all lines are written, or after flushTimeout. Do not call Write after it.
+// close returns when all lines are written, or after flushTimeout. Later lines are lost.
 func (s *asyncWriter) close() {
-	close(s.lines)
+	close(s.closing)
 	select {
 	case <-s.done:
 	case <-time.After(flushTimeout):
 	}
+}
+
+// A pacedHandler makes the records of connections wait while the queue of its asyncWriter is half full. They come in
+// bursts, and would displace the other lines. Their writer can wait, and counts what it has to drop.
+type pacedHandler struct {
+	slog.Handler
+	queue *asyncWriter
+}
+
+// Handle implements slog.Handler.
+func (h pacedHandler) Handle(ctx context.Context, r slog.Record) error {
+	for r.Message == choices.Message && len(h.queue.lines) >= maxQueuedLines/2 {
+		select {
+		case <-h.queue.room:
+		case <-h.queue.closing:
+			return os.ErrClosed
+		}
+	}
+	return h.Handler.Handle(ctx, r)
 }

@@ -58,13 +58,20 @@ func IsDryRun(policy lb.Policy) bool {
 	return stays
 }
 
-// Recording returns a policy that chooses like the given one, and adds its choices to the log.
-func (c *Log) Recording(service string, p lb.Policy) lb.Policy { return recordingPolicy{p, service, c} }
+// Recording returns a policy that chooses like the given one, and tells the log what it saw.
+func (c *Log) Recording(service string, p lb.Policy) lb.Policy {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.quotas[service] == nil {
+		c.quotas[service] = new(view)
+	}
+	return recordingPolicy{p, c.quotas[service], c}
+}
 
 // A recordingPolicy is a policy whose decisions are remembered, and some of them timed.
 type recordingPolicy struct {
 	lb.Policy
-	service string
+	quota   *view // guarded by the lock of choices
 	choices *Log
 }
 
@@ -73,7 +80,7 @@ func (w recordingPolicy) Build(s *lb.Snapshot) lb.Picker {
 	return &recordingPicker{
 		Picker:          w.Policy.Build(s),
 		recordingPolicy: w,
-		summary:         summarizeSnapshot(w.service, w.Policy, s),
+		summary:         summarizeSnapshot(w.Policy, s),
 		hosts:           s.Hosts,
 	}
 }
@@ -87,20 +94,28 @@ type recordingPicker struct {
 
 // Pick implements lb.Picker.
 func (p *recordingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	var made lb.Choice
 	if f.Conn&sampleMask != 0 {
-		c := p.Picker.Pick(f, now)
-		p.choices.add(p.summary, p.hosts, f, now, c)
-		return c
+		made = p.Picker.Pick(f, now)
+	} else {
+		began := time.Now()
+		made = p.Picker.Pick(f, now)
+		p.choices.addTime(time.Since(began))
 	}
-	began := time.Now()
-	c := p.Picker.Pick(f, now)
-	p.choices.addTime(time.Since(began))
-	p.choices.add(p.summary, p.hosts, f, now, c)
-	return c
+	seen := p.summary.look(p.hosts, now-p.summary.clock, made)
+
+	// The engine may ask several times about one connection, so only its own choice makes an entry.
+	c := p.choices
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.numPicks++
+	c.picked[c.numPicks%maxPicks] = f.Conn
+	c.picks[c.numPicks%maxPicks] = seen
+	return made
 }
 
-// LocalQuota implements lb.QuotaPicker. It records what the policy saw, since the kernel does not report the
-// connections that it serves under the quota.
+// LocalQuota implements lb.QuotaPicker. It records what the policy saw, for the connections that the kernel serves
+// under the quota.
 func (p *recordingPicker) LocalQuota() int {
 	picker, hasQuota := p.Picker.(lb.QuotaPicker)
 	if !hasQuota {
@@ -108,7 +123,10 @@ func (p *recordingPicker) LocalQuota() int {
 	}
 	n := picker.LocalQuota()
 	if n > 1 { // a quota of 1 covers only the connection that Pick has just recorded
-		p.choices.addQuota(p.summary, p.hosts)
+		seen := p.summary.look(p.hosts, time.Since(p.summary.built), lb.Choice{})
+		p.choices.mu.Lock()
+		defer p.choices.mu.Unlock()
+		*p.quota = seen
 	}
 	return n
 }

@@ -21,6 +21,8 @@ import (
 
 // In these situations an application needs more than an even share of connections.
 var applicationSituations = []situation{
+	connectionLog,
+	connectionLogAtScale,
 	{
 		// A deploy script tests h1, and a replica on h2 dials its primary on h1.
 		name: "one-host-is-meant", noNAT: true,

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
@@ -102,11 +103,17 @@ func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Router, _ *l
 		parts.Datapath = new(datapath.EngineOnly)
 		parts.Network = network.NopStack{}
 	}
+	var journal control.Journal
+	if owner.Inspector != nil {
+		journal = owner.Inspector.Choices
+		owner.Inspector.Choices.SetLogged(sp.ListLogged())
+	}
 	engine, err := parts.Datapath.NewEngine(dpr.Config{
 		Services: sp.Endpoints(nil),
 		Seed:     sp.HashSeed(),
 		MaxFlows: sp.MaxFlows,
 		Timeouts: sp.Timeouts,
+		Control:  control.Config{Journal: journal},
 	})
 	if err != nil {
 		return nil, nil, err

@@ -27,6 +27,9 @@ func (r *Router) Call(ctx context.Context, host, path string, request, response 
 	return r.callProgram(ctx, host, pathInspect+path, request, response)
 }
 
+// CollectChoices implements inspect.Source.
+func (r *Router) CollectChoices() { r.engine.Control().CollectChoices(time.Now()) }
+
 // HashFlow implements inspect.Source.
 func (r *Router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return r.engine.Control().Placement.Hash(proto, key)

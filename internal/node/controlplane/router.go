@@ -147,6 +147,7 @@ func (r *Router) stop(g *goroutines, isClosed bool) error {
 
 	// 6. Close the datapath and the devices, which ends the packet loop. The datapath stays in the kernel if something still
 	// needs it. The next router may start from here on.
+	r.CollectChoices()
 	err := errors.Join(g.loopErr, r.CloseParts())
 	g.packetLoop.Wait()
 

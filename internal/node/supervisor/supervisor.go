@@ -119,7 +119,10 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	s.namespace = m.CurrentNamespace()
 	s.stopped, s.stop = context.WithCancelCause(context.Background())
 	s.startInspector()
-	s.goroutines.Go(s.stopped, func() { s.runRouters(r, err) })
+	s.goroutines.Go(s.stopped, func() {
+		defer s.inspector.LogConnections(first.Logger)()
+		s.runRouters(r, err)
+	})
 	context.AfterFunc(s.stopped, s.awaitGoroutines)
 	return s, nil
 }
