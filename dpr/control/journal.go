@@ -20,15 +20,19 @@ type Journal interface {
 // A Choice says which host has got a new flow, and why.
 type Choice struct {
 	flowstate.FlowKey
+	// Service is the name of the flow's service.
 	Service string
 	// Host is the name of the peer, or "" for this host. It means nothing unless Reason.HasHost.
 	Host string
-	At   time.Time
+	// At is when the choice was made.
+	At time.Time
 	// Conn is the flow's lb.Flow.Conn.
 	Conn uint64
 	// ISN is the sequence number of the client's SYN, which tells connections on the same ports apart. It is 0 for UDP.
-	ISN    uint32
-	Proto  flowstate.Proto
+	ISN uint32
+	// Proto is the service's protocol.
+	Proto flowstate.Proto
+	// Reason says why it is this host, or none.
 	Reason Reason
 	// ByOffload says that the engine has not seen the SYN; see [SYNReporter].
 	ByOffload bool
@@ -67,8 +71,8 @@ type SYNReporter interface {
 // An OffloadedSYN is a SYN that the engine has not seen.
 type OffloadedSYN struct {
 	flowstate.FlowKey
-	Host   string // as in Choice
-	Age    time.Duration
-	ISN    uint32
-	Reason Reason // ByPolicy, SamePorts or FailedOpen
+	Host   string        // as in Choice
+	Age    time.Duration // since it came
+	ISN    uint32        // its sequence number
+	Reason Reason        // ByPolicy, SamePorts or FailedOpen
 }

@@ -62,8 +62,8 @@ func TestStatusBesideVRRP(t *testing.T) {
 
 func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
 	var none, ill strings.Builder
-	showHost(&none, &inspect.Host{ID: "a"}, time.Time{}, false)
-	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{"web": {}}}, time.Time{}, false)
+	showHost(&none, &inspect.Host{ID: "a"}, time.Time{}, false, false)
+	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{"web": {}}}, time.Time{}, false, false)
 	require.NotContains(t, none.String(), "unhealthy")
 	require.Contains(t, ill.String(), "web (unhealthy)")
 }

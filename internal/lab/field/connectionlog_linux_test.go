@@ -14,16 +14,17 @@ import (
 // An operator wants to know afterwards where each client was served. h3's server lacks a port, so it refuses SYNs there.
 var connectionLog = situation{
 	name: "connection-log", noNAT: true,
+	warns: []string{"event=quic-unlisted"}, // the lab's servers also listen for UDP
 	arrange: func(s *site) {
 		s.addClients()
 		const logged = bothFamilies + `, log_connections: yes, direct: [192.168.1.100, "2001:db8:3:100::1"]}`
 		s.configureAll("services", "[{name: web, port: [80, 81], policy: rr, "+logged+
 			", {name: game, protocol: udp, port: 80, policy: rr, "+logged+
-			", {name: shop, port: 8443, persistence: 1m, "+logged+
+			", {name: shop, port: 446, persistence: 1m, "+logged+
 			", {name: gone, port: 444, refuse_if_none_healthy: yes, "+logged+
 			", {name: quiet, port: 445}]")
 		for _, h := range s.hosts {
-			h.startServer(h.Name(), ":8443")
+			h.startServer(h.Name(), ":446")
 			h.startServer(h.Name(), ":445")
 		}
 		for _, h := range s.hosts[:2] {
@@ -100,7 +101,7 @@ func logAllKinds(s *site) {
 	}
 	for range 6 {
 		dial(1, tcp, 81)
-		dial(2, tcp, 8443)
+		dial(2, tcp, 446)
 	}
 	require.NotContains(s.t, h1.mustCarom("status"), "REFUSED")
 	_, err := s.connectAs(3, tcp, 444)
