@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/flow/handshake"
@@ -43,6 +44,7 @@ func (o *opener) isWaiting(j *job) bool {
 
 // joinLine puts a SYN that no host has into the line for a host, and reports whether there was room.
 func (o *opener) joinLine(j *job, hs *handshake.Slot, host PeerID) bool {
+	o.noteAttempt(j, hs.ISN(), NoPeer, control.Waiting)
 	return o.handshakes.Wait(hs, o.lineOf(j, host), &j.service.count.Queued, o.now)
 }
 
@@ -86,7 +88,7 @@ func (r *redispatcher) onFull(j *job, entry *flowtable.Entry, hs *handshake.Slot
 		j.service.count.Returned.Add(1)
 	}
 	if isWaiting = r.opener.joinLine(j, hs, host); !isWaiting {
-		j.service.count.Refused.Add(1)
+		r.countRefusal(j, hs.ISN())
 	}
 	return isWaiting
 }
@@ -103,6 +105,7 @@ func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
 		return
 	}
 	hs.OnTurn(o.now)
+	j.reason = control.Queued
 	if host, found := o.chooseHostToOffer(j, hs.Line()); found {
 		o.dispatchSYN(p, j, hs, a, host, false)
 	} else {
@@ -113,7 +116,7 @@ func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
 // refuseAfterWait is not subject to the rate limit of resets. The size of the lines limits it, and a client without its
 // reset would wait once more.
 func (o *opener) refuseAfterWait(p *Packet, j *job) {
-	j.service.count.Refused.Add(1)
+	o.countRefusal(j, j.hdr.Seq)
 	if hasOneSender(j.hdr) {
 		o.assigner.sender.replyReset(p, j.hdr)
 	}
