@@ -8,7 +8,7 @@ import (
 
 // A host with Constraints.MaxConnections has that many places. It alone counts them, so no report can be too old, and hosts
 // may have different limits. A connection takes its place with its SYN, and keeps it until the server's FIN or a reset. A SYN
-// that finds none waits at its entry host; see line.go.
+// that finds none waits at its entry host; see line.go and invite.go.
 //
 // A SYN may be forged, so its handshake loses the place when it is overdue. The limit holds all the same: the ACK of such a
 // handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue.
@@ -32,13 +32,14 @@ func (c *callState) takePlace(j *job) bool {
 	count := &j.service.count
 	// The reservation keeps other goroutines from the place until the flow's entry counts.
 	reserved := count.Reserved.Add(1)
-	if sockets := count.Sockets.Load(); sockets != nil && sockets.TakePlace != nil {
-		j.hasPlace = sockets.TakePlace()
+	if sockets := count.Sockets.Load(); sockets != nil && sockets.Places != nil {
+		j.hasPlace = sockets.Places.Take()
 	} else {
 		j.hasPlace = int(reserved+count.Local.Total()) <= c.balancer.MaxConnections
 	}
 	if !j.hasPlace {
 		count.Reserved.Add(-1)
+		c.noteAsker(j)
 	}
 	return j.hasPlace
 }
@@ -73,15 +74,21 @@ func (s sender) refuseAsFull(p *Packet, j *job) {
 		s.hold(p)
 		return
 	}
-	s.replyReset(p, j.hdr)
-	j.hdr.Parse(p.Bytes())
-	segment := p.Bytes()[j.hdr.L4:]
-	header.TCP(segment).SetUrgent(fullMark)
-	header.PutChecksum(segment, header.ProtoTCP, &j.hdr.Src, &j.hdr.Dst)
-	setMark(p, j.hdr, refusalMark)
+	s.noteAsker(j)
+	s.replyRefusal(p, j.hdr, fullMark)
 	p.Verdict = ToPeer
 	p.Peer = entryHost.id
 	p.Mode = max(entryHost.mode, Tunnel)
+}
+
+// replyRefusal turns a SYN into a refusal with a further mark, and makes h describe that.
+func (s sender) replyRefusal(p *Packet, h *header.Packet, mark uint16) {
+	s.replyReset(p, h)
+	h.Parse(p.Bytes())
+	segment := p.Bytes()[h.L4:]
+	header.TCP(segment).SetUrgent(mark)
+	header.PutChecksum(segment, header.ProtoTCP, &h.Src, &h.Dst)
+	setMark(p, h, refusalMark)
 }
 
 // saysFull reports whether a refusal is that of refuseAsFull.

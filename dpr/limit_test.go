@@ -15,8 +15,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// fullUrgent is how a serving host says on the wire that it has refused a SYN for lack of a place.
-const fullUrgent = 0xf011
+// These are how a serving host says on the wire that it has no place for a SYN, and that it has one again.
+const fullUrgent, invitationUrgent = 0xf011, 0xf012
 
 func withPort(a netip.AddrPort, offset int) netip.AddrPort {
 	return netip.AddrPortFrom(a.Addr(), a.Port()+uint16(offset))
@@ -137,6 +137,36 @@ func TestForgedSYNsKeepNoClientOut(t *testing.T) {
 		}
 		plan(4).requireFull()
 	})
+}
+
+func TestFreePlaceInvitesEntryHostsInTurn(t *testing.T) {
+	for i, from := range []netip.AddrPort{client, client6} {
+		x := newNATFixture(t, dpr.Config{}, true)
+		x.constrainWeb(control.Constraints{MaxConnections: 1})
+		invited := func() []dpr.Packet {
+			x.now = x.now.Add(time.Millisecond)
+			return x.takeDeferred()
+		}
+		c := x.plan(viaL2, from).open()
+		x.plan(viaTunnelAndBack, withPort(from, 1)).requireFull()
+		x.plan(viaL2, withPort(from, 2)).requireFull()
+		x.plan(viaL2, withPort(from, 3)).requireFull()
+		require.Empty(t, invited())
+
+		c.close()
+		for _, want := range []struct {
+			peer     string
+			frontend netip.Addr
+		}{{"h3", h3Addrs[i]}, {"h2", h2Addrs[i]}} {
+			sent := invited()
+			require.Len(t, sent, 1)
+			x.requireForward(sent[0], want.peer)
+			ends := dpr.FlowKey{Client: netip.AddrPortFrom(ownAddrs[i], 0), Frontend: netip.AddrPortFrom(want.frontend, 80)}
+			require.Equal(t, dpr.FlowKey{Client: ends.Frontend, Frontend: ends.Client}, endsIn(sent[0]))
+			require.EqualValues(t, invitationUrgent, header.TCP(sent[0].Bytes()[sent[0].Len-header.TCPLen:]).Urgent())
+		}
+		require.Empty(t, invited())
+	}
 }
 
 func TestDirectClientComesOnTopOfLimit(t *testing.T) {

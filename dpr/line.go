@@ -1,6 +1,8 @@
 package dpr
 
 import (
+	"slices"
+
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
@@ -123,20 +125,19 @@ func (o *opener) refuseAfterWait(p *Packet, j *job) {
 }
 
 // chooseHostToOffer returns the host that is to get a line's next SYN. This host comes first, since it knows whether it has
-// a place. The peers take turns, the least loaded first: each is left out after its refusal, until all have refused.
+// a place. Then come the peers that have not refused, the least loaded first.
 func (o *opener) chooseHostToOffer(j *job, line handshake.Line) (host PeerID, found bool) {
-	if line.IsBound && !o.isPeerGone(line.Host) {
-		return line.Host, true
-	}
 	o.fullHosts = o.handshakes.AppendFull(append(o.fullHosts[:0], ThisHost), line)
-	peer, hasPeer := o.placer.chooseBest(j, o.fullHosts)
-	if !hasPeer {
-		o.handshakes.ForgetFull(line)
-		peer, hasPeer = o.placer.chooseBest(j, o.fullHosts[:1])
+	if line.IsBound && line.Host != ThisHost && !o.isPeerGone(line.Host) {
+		return line.Host, !slices.Contains(o.fullHosts, line.Host)
 	}
-	mayStay := !o.balancer.LocalExcluded && (o.balancer.localIsEligible() || !hasPeer)
-	if mayStay && o.takePlace(j) {
+	_, hasPeer := o.placer.chooseBest(j, o.fullHosts[:1])
+	mayStay := line.IsBound || o.balancer.localIsEligible() || !hasPeer
+	if mayStay && !o.balancer.LocalExcluded && o.takePlace(j) {
 		return ThisHost, true
 	}
-	return peer, hasPeer
+	if line.IsBound {
+		return line.Host, false
+	}
+	return o.placer.chooseBest(j, o.fullHosts)
 }

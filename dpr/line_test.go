@@ -31,7 +31,7 @@ func newBurst(h handshake, numPeers int, c control.Constraints) *burst {
 	var peers []dpr.Peer
 	for i := range numPeers {
 		names = append(names, fmt.Sprint("h", i+2))
-		peers = append(peers, dpr.Peer{Name: names[i]})
+		peers = append(peers, dpr.Peer{Name: names[i], Addrs: []netip.Addr{h.addrOf(names[i])}})
 	}
 	require.NoError(h.t, h.Control().SetPeers(peers))
 	h.constrainWeb(control.Constraints{MaxConnections: 1})
@@ -73,6 +73,21 @@ func (c *burst) deliver(p dpr.Packet) {
 	}
 }
 
+// free gives a peer free places, and lets it invite the entry host.
+func (c *burst) free(peer string, places int) {
+	c.room[peer] = places
+	ends := dpr.FlowKey{Client: netip.AddrPortFrom(c.addrOf(peer), 0), Frontend: c.to}
+	require.Equal(c.t, dpr.ToEngine, c.fromPeer(peer, refusalOf(ends, 0, invitationUrgent)).Verdict)
+}
+
+// addrOf returns a peer's frontend, in the family of the clients.
+func (h handshake) addrOf(peer string) netip.Addr {
+	if h.to.Addr().Is4() {
+		return netip.MustParseAddr("198.51.100." + peer[1:])
+	}
+	return netip.MustParseAddr("2001:db8:" + peer[1:] + "::1")
+}
+
 // run lets time pass in steps of a millisecond.
 func (c *burst) run(d time.Duration) {
 	pkts := dpr.NewPackets(1, 2048)
@@ -98,13 +113,13 @@ func TestLineServesInOrderWhereverAPlaceIsFree(t *testing.T) {
 		require.Empty(t, c.served)
 		require.Equal(t, 4, c.Stats().Services["web"].Queued)
 
-		c.room["h3"] = 1
+		c.free("h3", 1)
 		c.dial(4) // It must not overtake.
-		c.run(20 * time.Millisecond)
+		c.run(5 * time.Millisecond)
 		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(withPort(c.from, -1), rst, 1001, 0)).Verdict)
-		c.run(20 * time.Millisecond)
-		c.room["h2"] = 3
-		c.run(20 * time.Millisecond)
+		c.run(5 * time.Millisecond)
+		c.free("h2", 3)
+		c.run(5 * time.Millisecond)
 		require.Equal(t, []string{"0 at h3", "1 at h1", "2 at h2", "3 at h2", "4 at h2"}, c.served)
 		require.Empty(t, c.refused)
 
@@ -128,9 +143,10 @@ func TestWaitingClientIsOneChoice(t *testing.T) {
 			c.dial(0)
 			c.run(time.Second)
 		}
-		c.room = map[string]int{"h2": 1, "h3": 1}
+		c.free("h2", 1)
+		c.free("h3", 1)
 		c.dial(0)
-		c.run(20 * time.Millisecond)
+		c.run(5 * time.Millisecond)
 		c.dial(0)
 		require.Len(t, c.served, 1)
 		require.Equal(t, 1, choices)
@@ -143,9 +159,9 @@ func TestLineThatStandsMakesFewOffers(t *testing.T) {
 		c.dialEach(300)
 		c.offers = 0
 		c.run(time.Second)
-		require.InDelta(t, 100, c.offers, 30)
+		require.InDelta(t, 4, c.offers, 1)
 
-		c.room["h3"] = 300
+		c.free("h3", 300)
 		c.run(50 * time.Millisecond)
 		require.Len(t, c.served, 300, "and one that moves makes many")
 	})
@@ -157,9 +173,15 @@ func TestLineFindsTheOneFreeHostOfMany(t *testing.T) {
 		c.noServer = "h4"
 		c.dialEach(1)
 		c.run(time.Second)
-		c.room["h13"] = 1
-		c.run(110 * time.Millisecond)
+		c.free("h13", 1)
+		c.run(2 * time.Millisecond)
 		require.Equal(t, []string{"0 at h13"}, c.served)
+
+		c.dial(1)
+		c.run(time.Second)
+		c.room["h7"] = 1 // Its invitation is lost.
+		c.run(3 * time.Second)
+		require.Equal(t, []string{"0 at h13", "1 at h7"}, c.served)
 	})
 }
 
@@ -201,8 +223,8 @@ func TestPersistentClientWaitsForItsOwnHost(t *testing.T) {
 			other = netip.MustParseAddrPort("[2001:db8:d::77]:40001")
 		}
 		c.deliver(c.fromNetwork(tcpFrom(other, syn, 1000, 0)))
-		c.room["h2"] = 1
-		c.run(20 * time.Millisecond)
+		c.free("h2", 1)
+		c.run(5 * time.Millisecond)
 		require.Equal(t, []string{"1 at h3", "0 at h2"}, c.served)
 	})
 }

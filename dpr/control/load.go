@@ -54,7 +54,14 @@ type Sockets struct {
 	// Opened is the number of connections that have been established so far; it may wrap.
 	// Nil if nobody counts them.
 	Opened *atomic.Uint32
-	// TakePlace reports whether Constraints.MaxConnections allows another connection, and if so keeps its place for the next
-	// SYN that the engine gives to the stack. Nil unless the kernel keeps that limit.
-	TakePlace func() bool
+	// Places is nil unless the kernel keeps Constraints.MaxConnections.
+	Places Places
+}
+
+// Places are a kernel's count of the connections that Constraints.MaxConnections allows.
+type Places interface {
+	// Take reports whether a place is free, and if so keeps it for the next SYN that the engine gives to the stack.
+	Take() bool
+	// Await reports whether a place is free. It also arranges for a call of f when one may next become free.
+	Await(f func()) (isFree bool)
 }

@@ -84,7 +84,7 @@ func (e *loadEvents) close() {
 	}
 }
 
-// reportCountChanges calls the function of OnCountChange when the programs ask for that, until ctx is done.
+// reportCountChanges calls the functions of OnCountChange and places.Await when the programs ask for that, until ctx is done.
 func (dp *Datapath) reportCountChanges(ctx context.Context) error {
 	dp.mu.Lock()
 	var events *loadEvents
@@ -95,6 +95,9 @@ func (dp *Datapath) reportCountChanges(ctx context.Context) error {
 	dp.mu.Unlock()
 	if err == nil {
 		err = events.run(ctx, func() {
+			if f := dp.progs.nat.onFreePlace.Swap(nil); f != nil {
+				(*f)()
+			}
 			if f := dp.onCountChange.Load(); f != nil {
 				(*f)()
 			}

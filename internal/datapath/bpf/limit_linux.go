@@ -17,27 +17,45 @@ func (t *natTable) setLimits(services map[string]datapath.Treatment) {
 	}
 }
 
-// takePlace is take_place for a SYN of the engine, whose service has an index in the summary's loads.
-func (t *natTable) takePlace(index uint32) bool {
-	l := &t.summary.Loads[index]
-	limit := int32(atomic.LoadUint32(&l.Limit))
-	if limit == 0 { // The engine is ahead of the programs in a reload.
+// places implements control.Places for the service with an index in the summary's loads.
+type places struct {
+	table *natTable
+	index uint32
+}
+
+// Take is take_place for a SYN of the engine.
+func (p places) Take() bool {
+	l := &p.table.summary.Loads[p.index]
+	if atomic.LoadUint32(&l.Limit) == 0 { // The engine is ahead of the programs in a reload.
 		return true
 	}
-	clock := atomic.LoadUint32(&t.summary.WorkClock)
-	slot := func(age uint32) *int32 { return &l.Opening[(clock-age)%workSlots] }
-
-	atomic.AddInt32(slot(0), 1)
-	held := int32(1)
-	if overdue := atomic.LoadInt32(slot(2)); overdue <= limit/4 {
-		held = atomic.LoadInt32(slot(0)) + atomic.LoadInt32(slot(1)) + overdue
-	}
-	if held+atomic.LoadInt32(&l.Connections) > limit {
-		atomic.AddInt32(slot(0), -1)
+	clock := atomic.LoadUint32(&p.table.summary.WorkClock)
+	slot := &l.Opening[clock%workSlots]
+	atomic.AddInt32(slot, 1)
+	if !p.fits(clock, 0) {
+		atomic.AddInt32(slot, -1)
 		return false
 	}
 	atomic.AddInt32(&l.Granted, 1)
 	return true
+}
+
+func (p places) Await(f func()) (isFree bool) {
+	p.table.onFreePlace.Store(&f)
+	atomic.StoreUint32(&p.table.summary.Loads[p.index].IsAwaited, 1)
+	return p.fits(atomic.LoadUint32(&p.table.summary.WorkClock), 1)
+}
+
+// fits reports whether the limit allows one more handshake. uncounted is 1 if that is not in its slot yet, and otherwise 0.
+func (p places) fits(clock uint32, uncounted int32) bool {
+	l := &p.table.summary.Loads[p.index]
+	limit := int32(atomic.LoadUint32(&l.Limit))
+	opening := func(age uint32) int32 { return atomic.LoadInt32(&l.Opening[(clock-age)%workSlots]) }
+	held := int32(1)
+	if overdue := opening(2); overdue <= limit/4 {
+		held = uncounted + opening(0) + opening(1) + overdue
+	}
+	return held+atomic.LoadInt32(&l.Connections) <= limit
 }
 
 // expirePlaces frees the places of the handshakes that are too old, and forgets the grants whose SYNs were lost.

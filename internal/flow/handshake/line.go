@@ -9,17 +9,17 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 )
 
-// A SYN whose host is full waits in a line. Nobody announces a free place. Instead a line calls its first SYNs in rounds,
-// the engine offers each to one host, and those that are refused return to their position. A round without a refusal makes
-// the next one larger and sooner. So a line that moves keeps up with short connections, and one that stands costs little.
+// A SYN whose host is full waits in a line. A line calls its first SYNs in rounds, the engine offers each to one host, and
+// those that are refused return to their position. A round without a refusal makes the next one larger, so a line keeps up
+// with short connections. A host that has refused is left alone until it invites the line. When all have, the line sleeps.
 
 const (
 	// MaxWait is how long a SYN may wait in a line.
 	MaxWait = 10 * time.Second
 	// lineShare says which part of the slots may wait in lines. Most must be left to other handshakes.
 	lineShare = 8
-	// minPause and maxPause limit the time from a refusal to the next round. The latter decides what a line costs.
-	minPause, maxPause = 125 * time.Microsecond, 8 * time.Millisecond
+	// retryInterval is how often a line tries one host without an invitation, which may have been lost.
+	retryInterval = 250 * time.Millisecond
 	// minRound and maxRound limit how long a round waits for refusals. Between them, that is as long as the last one took.
 	minRound, maxRound = time.Millisecond, 200 * time.Millisecond
 )
@@ -34,12 +34,13 @@ type Line struct {
 type line struct {
 	slots  []*Slot            // in the order of their arrival
 	length *atomic.Int32      // of all lines of the service
-	full   []flowstate.PeerID // the hosts that have refused a SYN since ForgetFull
+	full   []flowstate.PeerID // the hosts that have refused and not invited it since, the earliest first
 
-	due          time.Duration // of the next round
-	pause, round time.Duration
-	size         int // how many SYNs the next round calls
-	numAway      int // those of the last round that have not returned
+	due, retryAt time.Duration // of the next round, and of the next try without an invitation
+	round        time.Duration
+	size         int  // how many SYNs the next round calls; 0 counts as 1
+	numAway      int  // those of the last round that have not returned
+	isInvited    bool // since the last round began
 }
 
 // HasLines reports whether any SYN may be waiting, or may just have been called.
@@ -56,8 +57,8 @@ func (t *Table) HasWaiting(name Line) bool {
 	return l != nil && len(l.slots) > 0
 }
 
-// Wait puts a SYN that no host has into a line, and counts it in length. If it has had a try, that host has refused it.
-// Wait ends the handshake and returns false if there is no room.
+// Wait puts a SYN that no host has into a line, and counts it in length. If it has had a try, that host has refused it. If
+// it was called and has had none, no host was left to try. Wait ends the handshake and returns false if there is no room.
 func (t *Table) Wait(hs *Slot, name Line, length *atomic.Int32, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -67,26 +68,21 @@ func (t *Table) Wait(hs *Slot, name Line, length *atomic.Int32, now time.Duratio
 	}
 	l := t.lines[name]
 	if l == nil {
-		l = &line{length: length, pause: minPause, round: minRound, size: 1}
+		l = &line{length: length, round: minRound, retryAt: now + retryInterval}
 		t.lines[name] = l
 		t.hasLines.Store(true)
 	}
 	if hs.HasTried() && !slices.Contains(l.full, hs.Host()) {
 		l.full = append(l.full, hs.Host())
 	}
-	switch {
-	case hs.HasWaited():
-		l.numAway--
-		l.size = max(l.size/2, 1)
-		l.round = min(max(now-hs.calledAt, minRound), maxRound)
-		l.due = now + l.pause
-	case len(l.slots) == 0:
-		l.due = now + minPause
-	}
-	t.schedule(l.due)
-
 	l.insert(hs)
 	t.numInLines++
+	if hs.HasWaited() {
+		l.noteReturn(hs, now)
+	} else if len(l.slots) == 1 {
+		l.due = now
+	}
+	t.schedule(max(l.due, 1))
 	hs.wait(name, now)
 	return true
 }
@@ -103,7 +99,24 @@ func (l *line) insert(hs *Slot) {
 	hs.isInLine = true
 }
 
-// AppendFull appends the hosts that have refused a line's SYNs since ForgetFull.
+// noteReturn makes the next round smaller, since a SYN has returned, and says when it is.
+func (l *line) noteReturn(hs *Slot, now time.Duration) {
+	l.numAway--
+	l.size /= 2
+	if hs.HasTried() {
+		l.round = min(max(now-hs.calledAt, minRound), maxRound)
+	}
+	switch {
+	case !hs.HasTried() && !l.isInvited:
+		l.due = min(l.retryAt, l.slots[0].arrived+MaxWait)
+	case l.numAway > 0:
+		l.due = min(l.due, now+l.round)
+	default:
+		l.due = now
+	}
+}
+
+// AppendFull appends the hosts that a line is to leave alone.
 func (t *Table) AppendFull(hosts []flowstate.PeerID, name Line) []flowstate.PeerID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -113,12 +126,20 @@ func (t *Table) AppendFull(hosts []flowstate.PeerID, name Line) []flowstate.Peer
 	return hosts
 }
 
-// ForgetFull lets a line try all hosts again.
-func (t *Table) ForgetFull(name Line) {
+// Invite wakes the lines of a service, since the hosts for which hasRoom returns true have a free place.
+func (t *Table) Invite(service uint16, hasRoom func(flowstate.PeerID) bool, now time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if l := t.lines[name]; l != nil {
-		l.full = l.full[:0]
+	for name, l := range t.lines {
+		if name.Service != service || name.IsBound && !hasRoom(name.Host) {
+			continue
+		}
+		l.full = slices.DeleteFunc(l.full, hasRoom)
+		l.isInvited = true
+		if len(l.slots) > 0 {
+			l.due = min(l.due, now)
+			t.schedule(max(l.due, 1))
+		}
 	}
 }
 
@@ -144,16 +165,18 @@ func (t *Table) callLines(now time.Duration) (earliest time.Duration) {
 // callRound takes the first SYNs out of a line, with all that have waited too long, and makes their timers expire.
 func (t *Table) callRound(l *line, now time.Duration) {
 	if hasMoved := l.numAway > 0; hasMoved {
-		l.size++
-		l.pause = max(l.pause/4, minPause)
-	} else {
-		l.pause = min(l.pause*2, maxPause)
+		l.size = min(l.size, l.numAway) + 1
 	}
 	l.numAway = 0
+	l.isInvited = false
+	if now >= l.retryAt {
+		l.retryAt = now + retryInterval
+		l.full = slices.Delete(l.full, 0, min(len(l.full), 1))
+	}
 
 	n := 0
 	for _, hs := range l.slots {
-		if hs.isTaken() || l.numAway == l.size {
+		if hs.isTaken() || l.numAway == max(l.size, 1) {
 			break
 		}
 		n++
@@ -172,7 +195,6 @@ func (t *Table) callRound(l *line, now time.Duration) {
 	l.length.Add(int32(-n))
 	t.numInLines -= n
 
-	l.size = min(l.size, l.numAway+1) // A short line has not shown that there is room for more.
 	l.due = now + l.round
 	if len(l.slots) == 0 {
 		l.due = now + replyTime // The line stays for the SYNs that may return, and for SeeksPlace.

@@ -5,6 +5,8 @@
  * A handshake holds its place for WORK_TICKS, in the slot of its SYN's tick. Several processors may want the last place,
  * so each first counts itself in, then reads the count, and backs out if that is too high. */
 
+#define INVITATION_MARK 0xf012
+
 #define READ_ONCE(x) (*(volatile typeof(x) *)&(x))
 
 /* keeps_limit tells whether a service's limit is in force. It is while the router runs or restarts. */
@@ -18,7 +20,7 @@ static __always_inline int keeps_limit(struct load *l)
 	return heartbeat_fresh(r) || (r && bpf_ktime_get_ns() < r->wait_until);
 }
 
-/* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. takePlace in limit_linux.go does
+/* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. places.Take in limit_linux.go does
  * the same for this host's clients. */
 static __always_inline int take_place(struct load *l, __u32 tick)
 {
@@ -76,6 +78,12 @@ static __always_inline int admit_connection(struct nat_summary *sum, struct pack
 	}
 	nat_set_opening(sum, e, 0);
 	return 1;
+}
+
+/* is_invitation tells whether a packet from the tunnel says that its sender has a free place; see dpr/invite.go. */
+static __always_inline int is_invitation(struct packet *p)
+{
+	return is_marked_reset(p) && !p->flow.frontend_port && p->tcp.urg_ptr == bpf_htons(INVITATION_MARK);
 }
 
 /* is_limited tells whether a service has a limit. */

@@ -1,0 +1,77 @@
+package dpr
+
+import (
+	"net/netip"
+
+	"github.com/carom-dpr/carom/internal/flow/handshake"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A host that has had no place for a SYN invites its entry host when it has one, so a line need not keep asking. An
+// invitation takes the way of a refusal, and looks like one. But it has invitationMark in its urgent pointer, and in place of
+// a client it has the inviting host's own frontend, with the port 0. It is only a hint: it reserves nothing, and may be lost.
+
+const invitationMark = 0xf012
+
+// noteAsker remembers to invite the entry host of a packet that has found no place.
+func (c *callState) noteAsker(j *job) {
+	own, _ := j.service.counterpart(c.view, j.key.Addr, j.hdr)
+	a := handshake.Asker{Service: j.key.Service, Frontend: j.hdr.Destination(), Own: header.AddrOf(own)}
+	if c.view.foreign[j.key.Addr] {
+		a.Host = c.view.entryHost[j.key.Addr]
+	}
+	c.askers.Add(a, c.now)
+}
+
+// awaitPlace reports whether a service has a free place. If not, the askers are hurried when it may have one.
+func (b *batch) awaitPlace(index uint16) (isFree bool) {
+	limit := b.view.balancerOf(index).MaxConnections
+	if limit == 0 { // also if the service is gone
+		return true
+	}
+	count := &b.view.states[index].count
+	if sockets := count.Sockets.Load(); sockets != nil && sockets.Places != nil {
+		return sockets.Places.Await(b.askers.Hurry)
+	}
+	count.Local.OnEnd.Set(b.askers.Hurry)
+	return int(count.Local.Total()) < limit
+}
+
+// inviteAskers invites those whose turn has come. The invitations of peers go into the ready queue.
+func (b *batch) inviteAskers() {
+	if !b.askers.IsDue(b.now) {
+		return
+	}
+	for _, a := range b.askers.Take(nil, b.now, b.awaitPlace) {
+		if a.Host == ThisHost {
+			b.redispatcher.handshakes.Invite(a.Service, func(host PeerID) bool { return host == ThisHost }, b.now)
+		} else if to := b.view.peer(a.Host); to != nil {
+			invitation := deferredPacket{verdict: ToPeer, peer: to.id, mode: max(to.mode, Tunnel)}
+			b.ready.push(invitation, func(buf []byte) []byte { return b.sender.appendInvitation(buf, a) })
+		}
+	}
+}
+
+func (s sender) appendInvitation(buf []byte, a handshake.Asker) []byte {
+	p := Packet{Buf: make([]byte, header.IPv6Len+header.TCPLen)}
+	h := requestOf(TCP, FlowKey{Client: netip.AddrPortFrom(a.Own, 0), Frontend: a.Frontend})
+	h.Version = 6
+	if a.Own.Is4() {
+		h.Version = 4
+	}
+	s.replyRefusal(&p, &h, invitationMark)
+	return append(buf, p.Bytes()...)
+}
+
+func isInvitation(p *Packet, h *header.Packet) bool {
+	return h.DstPort == 0 && h.RefusesSYN() && header.TCP(p.Bytes()[h.L4:]).Urgent() == invitationMark
+}
+
+// onInvitation wakes the lines of a service. An Offload does not say which peer has sent a packet, so the address must.
+func (r *redispatcher) onInvitation(s *service, h *header.Packet) {
+	from := netip.AddrFrom16(h.Dst)
+	r.handshakes.Invite(s.index, func(host PeerID) bool {
+		to := r.view.peer(host)
+		return to != nil && to.hasAddr(from)
+	}, r.now)
+}

@@ -1,0 +1,88 @@
+package handshake
+
+import (
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// inviteGap is the least time from a refusal to its invitation, which must not overtake it. It is also how long an invited
+// host has the place to itself.
+const inviteGap = time.Millisecond
+
+// An Asker is an entry host, possibly this one, whose SYN has found no place here.
+type Asker struct {
+	Service uint16
+	Host    flowstate.PeerID
+	// Frontend is what the client has dialled, and Own this host's counterpart of it.
+	Frontend netip.AddrPort
+	Own      netip.Addr
+
+	since time.Duration
+}
+
+// Askers is the queue of those that are to be invited when a place is free. They take turns, or this host's own line would
+// get each place, since it is the nearest.
+type Askers struct {
+	// Wake is signalled whenever Due becomes earlier.
+	Wake chan struct{}
+
+	due   atomic.Int64
+	mu    sync.Mutex
+	queue []Asker
+}
+
+// Add puts a host at the end of the queue, unless it waits for that service already.
+func (as *Askers) Add(a Asker, now time.Duration) {
+	as.mu.Lock()
+	defer as.mu.Unlock()
+	if slices.ContainsFunc(as.queue, func(b Asker) bool { return a.Service == b.Service && a.Host == b.Host }) {
+		return
+	}
+	a.since = now
+	as.queue = append(as.queue, a)
+	if as.due.CompareAndSwap(0, int64(now+inviteGap)) {
+		cadence.Signal(as.Wake)
+	}
+}
+
+// Hurry makes Take due, since a place may be free. It takes no lock.
+func (as *Askers) Hurry() {
+	as.due.Store(1)
+	cadence.Signal(as.Wake)
+}
+
+// Due returns when Take is to be called, or 0 for not before the next Add or Hurry.
+func (as *Askers) Due() time.Duration { return time.Duration(as.due.Load()) }
+
+// IsDue reports whether Take is to be called.
+func (as *Askers) IsDue(now time.Duration) bool {
+	due := as.Due()
+	return due != 0 && due <= now
+}
+
+// Take removes the first asker of each service that has a free place, and appends it to taken. If awaitPlace returns false,
+// it must arrange for a call of Hurry.
+func (as *Askers) Take(taken []Asker, now time.Duration, awaitPlace func(service uint16) (isFree bool)) []Asker {
+	as.mu.Lock()
+	defer as.mu.Unlock()
+	as.due.Store(0)
+	as.queue = slices.DeleteFunc(as.queue, func(a Asker) (isInvited bool) {
+		if !awaitPlace(a.Service) {
+			return false
+		}
+		isBehindOther := slices.ContainsFunc(taken, func(b Asker) bool { return a.Service == b.Service })
+		if isBehindOther || now-a.since < inviteGap {
+			as.due.CompareAndSwap(0, int64(now+inviteGap))
+			return false
+		}
+		taken = append(taken, a)
+		return true
+	})
+	return taken
+}
