@@ -11,7 +11,8 @@ import (
 // that finds none waits at its entry host; see line.go and invite.go.
 //
 // A SYN may be forged, so its handshake loses the place when it is overdue. The limit holds all the same: the ACK of such a
-// handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue.
+// handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue. So
+// a host can afford to overbook while many handshakes are overdue.
 //
 // With BPF the kernel keeps the places, by the same rules; see internal/datapath/bpf/src/limit.h.
 
@@ -52,10 +53,9 @@ func (j *job) settlePlace() {
 	}
 }
 
-// doubtsSYNs reports whether over a quarter of the places have just gone to handshakes that were not completed. New ones then
-// hold no place, or a few forged SYNs in each second would keep all clients out.
-func (c *callState) doubtsSYNs(j *job) bool {
-	return c.balancer.isLimited() && int(j.service.count.CountOverdue(c.now)) > c.balancer.MaxConnections/4
+// overbooks reports whether a new handshake is to hold no place, since so many others were not completed.
+func (c *callState) overbooks(j *job) bool {
+	return c.balancer.isLimited() && j.service.count.Overbook(int32(c.balancer.MaxConnections), c.now)
 }
 
 // wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
@@ -63,7 +63,11 @@ func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
 	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&(header.SYN|header.RST) != 0 {
 		return false
 	}
-	return conntrack.IsUncountedHandshake(entry) && !c.admits(j)
+	if !conntrack.IsUncountedHandshake(entry) || c.admits(j) {
+		return false
+	}
+	conntrack.CountSegment(entry) // so that it is not taken for a forged one
+	return true
 }
 
 // refuseAsFull turns a peer's SYN into a refusal for its entry host. The client must not see it. So it takes the tunnel even

@@ -139,6 +139,19 @@ func TestForgedSYNsKeepNoClientOut(t *testing.T) {
 	})
 }
 
+func TestOneVanishedClientLetsInOnlyAFewOthersEarly(t *testing.T) {
+	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+		vanished := plan(0).halfOpen()
+		for vanished.load() > 0 {
+			vanished.advance(250 * time.Millisecond)
+		}
+		for i := range 4 {
+			plan(1 + i).halfOpen()
+		}
+		plan(5).requireFull()
+	})
+}
+
 func TestFreePlaceInvitesEntryHostsInTurn(t *testing.T) {
 	for i, from := range []netip.AddrPort{client, client6} {
 		x := newNATFixture(t, dpr.Config{}, true)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/flow/handshake"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -45,15 +46,18 @@ func (o *opener) isWaiting(j *job) bool {
 }
 
 // joinLine puts a SYN that no host has into the line for a host, and reports whether there was room.
-func (o *opener) joinLine(j *job, hs *handshake.Slot, host PeerID) bool {
+func (o *opener) joinLine(j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) bool {
+	if hs.HasTried() && hs.Host() != ThisHost {
+		j.service.count.Returned.Add(1)
+	}
 	o.noteAttempt(j, hs.ISN(), NoPeer, control.Waiting)
-	return o.handshakes.Wait(hs, o.lineOf(j, host), &j.service.count.Queued, o.now)
+	return o.handshakes.Wait(hs, o.lineOf(j, host), why, &j.service.count.Queued, o.now)
 }
 
 // wait is joinLine for a SYN that needs a verdict.
-func (o *opener) wait(p *Packet, j *job, hs *handshake.Slot, host PeerID) {
+func (o *opener) wait(p *Packet, j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) {
 	p.Verdict = ToEngine
-	if !o.joinLine(j, hs, host) {
+	if !o.joinLine(j, hs, host, why) {
 		o.turnAway(p, j, rejected)
 	}
 }
@@ -63,12 +67,15 @@ func (o *opener) waitForThisHost(p *Packet, j *job, hs *handshake.Slot, former *
 	if former != nil {
 		o.assigner.unassignFlow(j, former)
 	}
-	if isUnjudged := !hs.HasTried() && !hs.HasWaited(); isUnjudged { // From the line it might go past the firewall.
+	switch {
+	case !hs.HasTried(): // The firewall could not judge the SYN, which must not get to a peer through the line.
 		hs.End(o.now)
 		o.turnAway(p, j, delayed)
-		return
+	case hs.HasAbandoned(): // A silent peer is left alone like a full one.
+		o.wait(p, j, hs, ThisHost, handshake.HostFull)
+	default:
+		o.wait(p, j, hs, ThisHost, handshake.HostRefuses)
 	}
-	o.wait(p, j, hs, ThisHost)
 }
 
 // leadsToLine reports whether a refusal sends its SYN into a line. Any refusal does once the SYN has waited for any host,
@@ -78,41 +85,63 @@ func leadsToLine(p *Packet, h *header.Packet, hs *handshake.Slot) bool {
 	return hs.Stage() != handshake.Leaving && (waitsForAny || saysFull(p, h))
 }
 
-// onFull takes a SYN back from a host that has no place for it, and reports whether it waits. If not, the client gets the
-// refusal.
-func (r *redispatcher) onFull(j *job, entry *flowtable.Entry, hs *handshake.Slot) (isWaiting bool) {
+// takeBack handles a refusal that leads to a line, and reports whether it must be dropped. If not, there was no room.
+func (r *redispatcher) takeBack(j *job, entry *flowtable.Entry, hs *handshake.Slot, isFull bool) (mustDrop bool) {
 	host := hs.Host()
+	a := r.assigner.findAssignment(j, entry)
+	if hasAcceptedCopy := hs.Stage() == handshake.Replied || conntrack.IsConnected(a.State); hasAcceptedCopy {
+		return true
+	}
 	r.tallyOf(j, host).Settled.Add(1)
-	if a := r.assigner.findAssignment(j, entry); a.Peer == host {
+	if a.Peer == host {
 		r.assigner.unassignFlow(j, a)
 	}
-	if host != ThisHost {
-		j.service.count.Returned.Add(1)
+	why := handshake.HostRefuses
+	if isFull {
+		why = handshake.HostFull
 	}
-	if isWaiting = r.opener.joinLine(j, hs, host); !isWaiting {
+	if mustDrop = r.opener.joinLine(j, hs, host, why); !mustDrop {
 		r.countRefusal(j, hs.ISN())
 	}
-	return isWaiting
+	return mustDrop
 }
 
 // onTurn offers a SYN that its line has called to a host, or refuses it if it has waited too long.
 func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
-	if a.State != flowstate.Closed { // another connection has these ports by now
+	line := hs.Line()
+	switch {
+	case a.State != flowstate.Closed: // another connection has these ports by now
 		hs.End(o.now)
 		return
-	}
-	if hs.HasWaitedTooLong(o.now) {
+	case o.isPeerGone(line.Host): // The client's next SYN finds a substitute.
+		hs.End(o.now)
+		return
+	case hs.HasWaitedTooLong(o.now):
 		hs.End(o.now)
 		o.refuseAfterWait(p, j)
 		return
 	}
 	hs.OnTurn(o.now)
 	j.reason = control.Queued
-	if host, found := o.chooseHostToOffer(j, hs.Line()); found {
+	host, why, found := o.chooseHostToOffer(j, hs)
+	if found {
 		o.dispatchSYN(p, j, hs, a, host, false)
-	} else {
-		o.wait(p, j, hs, host)
+		return
 	}
+	// A retry is supervised: a silent peer then returns the SYN soon, and a reply stands for the lost invitation.
+	if peer, isRetry := o.handshakes.TakeRetry(line); isRetry && o.mayRetry(j, line, peer) {
+		o.dispatchSYN(p, j, hs, a, peer, true)
+		return
+	}
+	o.wait(p, j, hs, line.Host, why)
+}
+
+func (o *opener) mayRetry(j *job, line handshake.Line, peer PeerID) bool {
+	if line.IsBound {
+		return peer == line.Host
+	}
+	index := o.balancer.indexOf(peer)
+	return index >= 0 && o.placer.isCandidate(j, index, nil)
 }
 
 // refuseAfterWait is not subject to the rate limit of resets. The size of the lines limits it, and a client without its
@@ -124,20 +153,44 @@ func (o *opener) refuseAfterWait(p *Packet, j *job) {
 	}
 }
 
-// chooseHostToOffer returns the host that is to get a line's next SYN. This host comes first, since it knows whether it has
-// a place. Then come the peers that have not refused, the least loaded first.
-func (o *opener) chooseHostToOffer(j *job, line handshake.Line) (host PeerID, found bool) {
-	o.fullHosts = o.handshakes.AppendFull(append(o.fullHosts[:0], ThisHost), line)
-	if line.IsBound && line.Host != ThisHost && !o.isPeerGone(line.Host) {
-		return line.Host, !slices.Contains(o.fullHosts, line.Host)
-	}
-	_, hasPeer := o.placer.chooseBest(j, o.fullHosts[:1])
-	mayStay := line.IsBound || o.balancer.localIsEligible() || !hasPeer
-	if mayStay && !o.balancer.LocalExcluded && o.takePlace(j) {
-		return ThisHost, true
+// chooseHostToOffer returns the host that is to get a SYN of a line, or why there is none. This host comes first, since it
+// knows whether it has a place. Then come the peers that are not known to be full, the least loaded first.
+func (o *opener) chooseHostToOffer(j *job, hs *handshake.Slot) (host PeerID, why handshake.Cause, found bool) {
+	bal := o.balancer
+	line := hs.Line()
+	full := o.handshakes.AppendFull(append(o.excluded[:0], ThisHost), line)
+	if line.IsBound && line.Host == ThisHost {
+		return ThisHost, handshake.AllFull, o.takePlace(j)
 	}
 	if line.IsBound {
-		return line.Host, false
+		return line.Host, handshake.AllFull, !slices.Contains(full, line.Host)
 	}
-	return o.placer.chooseBest(j, o.fullHosts)
+
+	var mayTry bool
+	o.excluded, mayTry = hs.AppendRefusers(full, o.now)
+	if !mayTry {
+		return NoPeer, handshake.FitsNoHost, false
+	}
+	_, hasPeer := o.placer.chooseBest(j, full[:1])
+	mayStay := !bal.LocalExcluded && (bal.localIsEligible() || !hasPeer)
+	wasRefusedHere := slices.Contains(o.excluded[len(full):], ThisHost)
+	if mayStay && !wasRefusedHere && o.takePlace(j) {
+		return ThisHost, why, true
+	}
+	if peer, found := o.placer.chooseBest(j, o.excluded); found {
+		return peer, why, true
+	}
+	if wasRefusedHere || bal.hasEligibleHost(full) {
+		return NoPeer, handshake.FitsNoHost, false
+	}
+	return NoPeer, handshake.AllFull, false
+}
+
+func (bal *balancer) hasEligibleHost(excluded excludedHosts) bool {
+	for i, host := range bal.peers {
+		if bal.snap.Hosts[i].Eligible() && !slices.Contains(excluded, host) {
+			return true
+		}
+	}
+	return false
 }

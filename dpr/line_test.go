@@ -18,11 +18,12 @@ import (
 // A burst is the clients of an entry host whose one place is taken. They are numbered from 0. It plays the peers, too.
 type burst struct {
 	handshake
-	room     map[string]int // the free places of the peers
-	noServer string         // a peer that refuses without being full
-	offers   int
-	served   []string // such as "3 at h2"
-	refused  []int
+	room    map[string]int                     // the free places of the peers
+	bans    func(host string, client int) bool // a host refuses without being full
+	silent  string                             // a peer
+	offers  int
+	served  []string // such as "3 at h2"
+	refused []int
 }
 
 // newBurst returns a burst whose peers h2, h3 and so on are full. The policy chooses h2.
@@ -40,8 +41,10 @@ func newBurst(h handshake, numPeers int, c control.Constraints) *burst {
 	c.MaxConnections = 1
 	h.constrainWeb(c, names...)
 	h.choose("h2")
-	return &burst{handshake: h, room: map[string]int{}}
+	return &burst{handshake: h, room: map[string]int{}, bans: bansNobody}
 }
+
+func bansNobody(string, int) bool { return false }
 
 func (c *burst) dial(i int) { c.deliver(c.fromNetwork(tcpFrom(withPort(c.from, i), syn, 1000, 0))) }
 
@@ -51,6 +54,12 @@ func (c *burst) deliver(p dpr.Packet) {
 	number := func(a netip.AddrPort) int { return int(a.Port() - c.from.Port()) }
 	switch p.Verdict {
 	case dpr.ToStack:
+		if c.bans("h1", number(ends.Client)) {
+			c.offers++
+			require.Less(c.t, c.offers, 1000)
+			c.deliver(c.fromNetwork(dprtest.TCP(ends.Frontend, ends.Client, dprtest.Options{Flags: rstAck, Ack: 1001})))
+			return
+		}
 		c.served = append(c.served, fmt.Sprint(number(ends.Client), " at h1"))
 	case dpr.ToNetwork:
 		require.NoError(c.t, dprtest.Check(p.Bytes()))
@@ -62,13 +71,17 @@ func (c *burst) deliver(p dpr.Packet) {
 			peer = fmt.Sprint("h", i)
 		}
 		switch {
-		case peer == c.noServer:
+		case peer == c.silent:
+		case c.bans(peer, number(ends.Client)):
 			c.deliver(c.fromPeer(peer, refusalOf(ends, 1000, 0)))
 		case c.room[peer] == 0:
 			c.deliver(c.fromPeer(peer, refusalOf(ends, 1000, fullUrgent)))
 		default:
 			c.room[peer]--
 			c.served = append(c.served, fmt.Sprint(number(ends.Client), " at ", peer))
+			if p.Mode == dpr.Relayed {
+				c.fromPeer(peer, dprtest.TCP(ends.Frontend, ends.Client, dprtest.Options{Flags: syn | ack, Ack: 1001}))
+			}
 		}
 	}
 }
@@ -170,18 +183,20 @@ func TestLineThatStandsMakesFewOffers(t *testing.T) {
 func TestLineFindsTheOneFreeHostOfMany(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 12, control.Constraints{})
-		c.noServer = "h4"
+		c.bans = func(host string, _ int) bool { return host == "h4" }
 		c.dialEach(1)
 		c.run(time.Second)
 		c.free("h13", 1)
 		c.run(2 * time.Millisecond)
 		require.Equal(t, []string{"0 at h13"}, c.served)
 
-		c.dial(1)
+		for i := range 20 {
+			c.dial(1 + i)
+		}
 		c.run(time.Second)
-		c.room["h7"] = 1 // Its invitation is lost.
+		c.room["h7"] = 20 // Its invitation is lost.
 		c.run(3 * time.Second)
-		require.Equal(t, []string{"0 at h13", "1 at h7"}, c.served)
+		require.Len(t, c.served, 21)
 	})
 }
 
@@ -231,9 +246,65 @@ func TestPersistentClientWaitsForItsOwnHost(t *testing.T) {
 
 func TestHostWithoutLimitServesWhomAFullPeerRefuses(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
-		c := &burst{handshake: h}
+		c := &burst{handshake: h, bans: bansNobody}
 		c.dial(0)
 		c.run(2 * time.Millisecond)
 		require.Equal(t, []string{"0 at h1"}, c.served)
+	})
+}
+
+func TestLineLeavesAloneAServerThatRefuses(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 1, control.Constraints{})
+		c.dialEach(3)
+		c.bans = func(host string, _ int) bool { return host == "h1" }
+		c.fromNetwork(tcpFrom(withPort(c.from, -1), rst, 1001, 0))
+		c.offers = 0
+		c.run(500 * time.Millisecond)
+		require.Less(t, c.offers, 10)
+
+		c.free("h2", 1)
+		c.run(5 * time.Millisecond)
+		c.bans = bansNobody
+		c.run(time.Second)
+		require.Equal(t, []string{"0 at h2", "1 at h1"}, c.served)
+	})
+}
+
+func TestLinePassesOverAClientThatFitsNoFreeHost(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		c.bans = func(host string, client int) bool { return host == "h2" && client == 0 }
+		c.dialEach(2)
+		c.free("h2", 100)
+		c.run(5 * time.Millisecond)
+		c.dial(2)
+		c.run(5 * time.Millisecond)
+		c.free("h3", 1)
+		c.run(5 * time.Millisecond)
+		require.Equal(t, []string{"1 at h2", "2 at h2", "0 at h3"}, c.served)
+	})
+}
+
+func TestSilentPeerDoesNotSwallowTheLine(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		c.dialEach(100)
+		c.silent = "h2" // as while its router restarts
+		c.run(2 * time.Second)
+		c.free("h3", 100)
+		c.run(300 * time.Millisecond)
+		require.Len(t, c.served, 100)
+		require.EqualValues(t, 100, c.Stats().Services["web"].RedirectedOut)
+	})
+}
+
+func TestLateRefusalDoesNotMoveAConnection(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		h.requireForward(h.send(ack, 1001, 78), "h2") // h2 has accepted a second copy of the SYN.
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", refusalOf(dpr.FlowKey{Client: h.from, Frontend: h.to}, 1000, fullUrgent)).Verdict)
+		require.Empty(t, h.after(time.Second))
+		h.requireForward(h.send(ack, 1001, 78), "h2")
 	})
 }

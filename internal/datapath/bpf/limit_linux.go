@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/conntrack"
 )
 
 // This file is the router's side of limit.h.
@@ -51,11 +52,13 @@ func (p places) fits(clock uint32, uncounted int32) bool {
 	l := &p.table.summary.Loads[p.index]
 	limit := int32(atomic.LoadUint32(&l.Limit))
 	opening := func(age uint32) int32 { return atomic.LoadInt32(&l.Opening[(clock-age)%workSlots]) }
-	held := int32(1)
+	held := uncounted + opening(0) + opening(1)
 	if overdue := opening(2); overdue <= limit/4 {
-		held = uncounted + opening(0) + opening(1) + overdue
+		held += overdue
+	} else {
+		held -= conntrack.Overbooking * overdue
 	}
-	return held+atomic.LoadInt32(&l.Connections) <= limit
+	return max(held, 1)+atomic.LoadInt32(&l.Connections) <= limit
 }
 
 // expirePlaces frees the places of the handshakes that are too old, and forgets the grants whose SYNs were lost.

@@ -37,16 +37,22 @@ type Askers struct {
 	queue []Asker
 }
 
-// Add puts a host at the end of the queue, unless it waits for that service already.
+// Add puts a host at the end of the queue. One that waits for that service already keeps its position.
 func (as *Askers) Add(a Asker, now time.Duration) {
 	as.mu.Lock()
 	defer as.mu.Unlock()
-	if slices.ContainsFunc(as.queue, func(b Asker) bool { return a.Service == b.Service && a.Host == b.Host }) {
+	a.since = now
+	if i := slices.IndexFunc(as.queue, func(b Asker) bool { return a.Service == b.Service && a.Host == b.Host }); i >= 0 {
+		as.queue[i] = a
 		return
 	}
-	a.since = now
 	as.queue = append(as.queue, a)
-	if as.due.CompareAndSwap(0, int64(now+inviteGap)) {
+	as.schedule(now + inviteGap)
+}
+
+// schedule sets Due, unless that is set, and so is no later.
+func (as *Askers) schedule(due time.Duration) {
+	if as.due.CompareAndSwap(0, int64(due)) {
 		cadence.Signal(as.Wake)
 	}
 }
@@ -78,7 +84,7 @@ func (as *Askers) Take(taken []Asker, now time.Duration, awaitPlace func(service
 		}
 		isBehindOther := slices.ContainsFunc(taken, func(b Asker) bool { return a.Service == b.Service })
 		if isBehindOther || now-a.since < inviteGap {
-			as.due.CompareAndSwap(0, int64(now+inviteGap))
+			as.schedule(now + inviteGap)
 			return false
 		}
 		taken = append(taken, a)

@@ -11,7 +11,7 @@ import (
 
 // A SYN whose host is full waits in a line. A line calls its first SYNs in rounds, the engine offers each to one host, and
 // those that are refused return to their position. A round without a refusal makes the next one larger, so a line keeps up
-// with short connections. A host that has refused is left alone until it invites the line. When all have, the line sleeps.
+// with short connections. A host that is full is left alone until it invites the line. When all are, the line sleeps.
 
 const (
 	// MaxWait is how long a SYN may wait in a line.
@@ -20,6 +20,8 @@ const (
 	lineShare = 8
 	// retryInterval is how often a line tries one host without an invitation, which may have been lost.
 	retryInterval = 250 * time.Millisecond
+	// avoidTime is how long a SYN avoids a host that has refused it without being full. Its client would retry no sooner.
+	avoidTime = firstSYNPause
 	// minRound and maxRound limit how long a round waits for refusals. Between them, that is as long as the last one took.
 	minRound, maxRound = time.Millisecond, 200 * time.Millisecond
 )
@@ -31,16 +33,28 @@ type Line struct {
 	IsBound bool
 }
 
+// A Cause says why a SYN joins a line, or returns there.
+type Cause uint8
+
+// The causes.
+const (
+	AllFull     Cause = iota // no host is left to try, or others are waiting
+	HostFull                 // the host of its try has no place
+	HostRefuses              // that host has refused this SYN, and may take others
+	FitsNoHost               // a host may have room, but not for this SYN
+)
+
 type line struct {
 	slots  []*Slot            // in the order of their arrival
 	length *atomic.Int32      // of all lines of the service
-	full   []flowstate.PeerID // the hosts that have refused and not invited it since, the earliest first
+	full   []flowstate.PeerID // the peers that were full and have not invited it since; the first is retried next
 
 	due, retryAt time.Duration // of the next round, and of the next try without an invitation
 	round        time.Duration
 	size         int  // how many SYNs the next round calls; 0 counts as 1
 	numAway      int  // those of the last round that have not returned
 	isInvited    bool // since the last round began
+	mayRetry     bool
 }
 
 // HasLines reports whether any SYN may be waiting, or may just have been called.
@@ -57,9 +71,9 @@ func (t *Table) HasWaiting(name Line) bool {
 	return l != nil && len(l.slots) > 0
 }
 
-// Wait puts a SYN that no host has into a line, and counts it in length. If it has had a try, that host has refused it. If
-// it was called and has had none, no host was left to try. Wait ends the handshake and returns false if there is no room.
-func (t *Table) Wait(hs *Slot, name Line, length *atomic.Int32, now time.Duration) bool {
+// Wait puts a SYN that no host has into a line, and counts it in length. It ends the handshake and returns false if there is
+// no room.
+func (t *Table) Wait(hs *Slot, name Line, why Cause, length *atomic.Int32, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.numInLines >= len(t.slots)/lineShare && !hs.HasWaited() {
@@ -72,18 +86,19 @@ func (t *Table) Wait(hs *Slot, name Line, length *atomic.Int32, now time.Duratio
 		t.lines[name] = l
 		t.hasLines.Store(true)
 	}
-	if hs.HasTried() && !slices.Contains(l.full, hs.Host()) {
+	if why == HostFull && !slices.Contains(l.full, hs.Host()) {
 		l.full = append(l.full, hs.Host())
 	}
+	hs.isPassedOver = why == FitsNoHost
 	l.insert(hs)
 	t.numInLines++
 	if hs.HasWaited() {
-		l.noteReturn(hs, now)
-	} else if len(l.slots) == 1 {
+		l.noteReturn(why, now-hs.calledAt, now)
+	} else if len(l.slots) == 1 || l.hasPassedOver() {
 		l.due = now
 	}
 	t.schedule(max(l.due, 1))
-	hs.wait(name, now)
+	hs.wait(name, why, now)
 	return true
 }
 
@@ -99,21 +114,47 @@ func (l *line) insert(hs *Slot) {
 	hs.isInLine = true
 }
 
-// noteReturn makes the next round smaller, since a SYN has returned, and says when it is.
-func (l *line) noteReturn(hs *Slot, now time.Duration) {
-	l.numAway--
+// noteReturn makes the next round smaller, since a SYN has returned after some time, and says when it is.
+func (l *line) noteReturn(why Cause, took, now time.Duration) {
+	l.numAway = max(l.numAway-1, 0)
 	l.size /= 2
-	if hs.HasTried() {
-		l.round = min(max(now-hs.calledAt, minRound), maxRound)
+	if why == HostFull {
+		l.round = min(max(took, minRound), maxRound)
 	}
 	switch {
-	case !hs.HasTried() && !l.isInvited:
-		l.due = min(l.retryAt, l.slots[0].arrived+MaxWait)
+	case why == AllFull && !l.isInvited:
+		l.sleep()
 	case l.numAway > 0:
 		l.due = min(l.due, now+l.round)
 	default:
 		l.due = now
 	}
+}
+
+func (l *line) sleep() { l.due = min(l.retryAt, l.slots[0].arrived+MaxWait) }
+
+// hasPassedOver reports whether the line may sleep although a host has room.
+func (l *line) hasPassedOver() bool { return l.slots[0].isPassedOver }
+
+// reconsider lets the SYNs that have fitted no host be called again.
+func (l *line) reconsider() {
+	for _, hs := range l.slots {
+		hs.isPassedOver = false
+	}
+}
+
+// TakeRetry returns a full peer that a line may try without an invitation, once in each retryInterval.
+func (t *Table) TakeRetry(name Line) (peer flowstate.PeerID, found bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	l := t.lines[name]
+	if l == nil || !l.mayRetry || len(l.full) == 0 {
+		return 0, false
+	}
+	l.mayRetry = false
+	peer = l.full[0]
+	l.full = append(slices.Delete(l.full, 0, 1), peer)
+	return peer, true
 }
 
 // AppendFull appends the hosts that a line is to leave alone.
@@ -136,6 +177,7 @@ func (t *Table) Invite(service uint16, hasRoom func(flowstate.PeerID) bool, now 
 		}
 		l.full = slices.DeleteFunc(l.full, hasRoom)
 		l.isInvited = true
+		l.reconsider()
 		if len(l.slots) > 0 {
 			l.due = min(l.due, now)
 			t.schedule(max(l.due, 1))
@@ -162,7 +204,7 @@ func (t *Table) callLines(now time.Duration) (earliest time.Duration) {
 	return earliest
 }
 
-// callRound takes the first SYNs out of a line, with all that have waited too long, and makes their timers expire.
+// callRound takes the first SYNs out of a line, with all that have waited too long.
 func (t *Table) callRound(l *line, now time.Duration) {
 	if hasMoved := l.numAway > 0; hasMoved {
 		l.size = min(l.size, l.numAway) + 1
@@ -170,35 +212,46 @@ func (t *Table) callRound(l *line, now time.Duration) {
 	l.numAway = 0
 	l.isInvited = false
 	if now >= l.retryAt {
+		l.mayRetry = true
 		l.retryAt = now + retryInterval
-		l.full = slices.Delete(l.full, 0, min(len(l.full), 1))
+		l.reconsider()
 	}
 
-	n := 0
-	for _, hs := range l.slots {
-		if hs.isTaken() || l.numAway == max(l.size, 1) {
-			break
+	before := len(l.slots)
+	isBlocked := false // The order is worth waiting for a slot that is in use.
+	l.slots = slices.DeleteFunc(l.slots, func(hs *Slot) (isCalled bool) {
+		isBlocked = isBlocked || l.numAway == max(l.size, 1) || hs.isTaken()
+		if isBlocked || hs.isPassedOver && !hs.HasWaitedTooLong(now) {
+			return false
 		}
-		n++
-		hs.isInLine = false
-		if hs.stage != Waiting {
-			continue
-		}
-		if !hs.HasWaitedTooLong(now) {
-			l.numAway++
-		}
-		hs.calledAt = now
-		hs.startTimer(now)
-		t.list(hs)
-	}
-	l.slots = slices.Delete(l.slots, 0, n)
-	l.length.Add(int32(-n))
-	t.numInLines -= n
+		t.call(l, hs, now)
+		return true
+	})
+	l.length.Add(int32(len(l.slots) - before))
+	t.numInLines += len(l.slots) - before
 
-	l.due = now + l.round
-	if len(l.slots) == 0 {
+	switch {
+	case len(l.slots) == 0:
 		l.due = now + replyTime // The line stays for the SYNs that may return, and for SeeksPlace.
+	case l.numAway == 0 && !isBlocked:
+		l.sleep()
+	default:
+		l.due = now + l.round
 	}
+}
+
+// call makes the timer of a SYN expire that leaves its line.
+func (t *Table) call(l *line, hs *Slot, now time.Duration) {
+	hs.isInLine = false
+	if hs.stage != Waiting { // A sync has brought a connection on its ports.
+		return
+	}
+	if !hs.HasWaitedTooLong(now) {
+		l.numAway++
+	}
+	hs.calledAt = now
+	hs.startTimer(now)
+	t.list(hs)
 }
 
 // SeeksPlace reports whether a further SYN on the handshake's ports must go nowhere. If it did, two hosts might accept the

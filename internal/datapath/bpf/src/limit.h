@@ -7,6 +7,12 @@
 
 #define INVITATION_MARK 0xf012
 
+/* See Overbook in conntrack/counts.go. */
+#define OVERBOOKING 3
+
+/* A tick of the work_clock that is never recent. */
+#define LONG_AGO 1
+
 #define READ_ONCE(x) (*(volatile typeof(x) *)&(x))
 
 /* keeps_limit tells whether a service's limit is in force. It is while the router runs or restarts. */
@@ -25,12 +31,14 @@ static __always_inline int keeps_limit(struct load *l)
 static __always_inline int take_place(struct load *l, __u32 tick)
 {
 	__s32 *slot = &l->opening[tick % WORK_SLOTS];
-	__s32 overdue, held = 1;
+	__s32 overdue, held;
 
 	__sync_fetch_and_add(slot, 1);
+	held = READ_ONCE(*slot) + READ_ONCE(l->opening[(tick - 1) % WORK_SLOTS]);
 	overdue = READ_ONCE(l->opening[(tick - 2) % WORK_SLOTS]);
-	if (overdue <= (__s32)(l->limit / 4)) /* Otherwise SYNs are being forged, and the others hold no place. */
-		held = READ_ONCE(*slot) + READ_ONCE(l->opening[(tick - 1) % WORK_SLOTS]) + overdue;
+	held += overdue <= (__s32)(l->limit / 4) ? overdue : -OVERBOOKING * overdue;
+	if (held < 1)
+		held = 1;
 	/* This is read last, since a handshake is counted here before it leaves its slot. */
 	if (held + READ_ONCE(l->connections) <= (__s32)l->limit)
 		return 1;
@@ -67,17 +75,18 @@ VERIFIED_ALONE int admit_syn(struct packet *p, __u32 load_index, __u32 *tick)
 
 /* admit_connection is called when a client's segment has completed a handshake. If the server has no room for that, it
  * undoes the completion and returns 0. Only this makes the limit exact, since it depends on a single counter. */
-static __always_inline int admit_connection(struct nat_summary *sum, struct packet *p, struct nat_entry *e)
+static __always_inline int admit_connection(struct nat_summary *sum, struct packet *p, struct nat_entry *e, __u32 flags_before)
 {
 	struct load *l = load_of(sum, e);
-	const int needs_place = p->redirected || e->opening_at;
+	/* The engine has not seen a SYN on the ports of a connection that may still be open. */
+	const int needs_place = p->redirected || e->opening_at || flags_before & NAT_OFFERED;
 
-	if (needs_place && keeps_limit(l) && READ_ONCE(l->connections) > (__s32)l->limit) {
-		nat_change_flags(sum, e, 0, NAT_ASSURED);
-		return 0;
-	}
 	nat_set_opening(sum, e, 0);
-	return 1;
+	if (!needs_place || !keeps_limit(l) || READ_ONCE(l->connections) <= (__s32)l->limit)
+		return 1;
+	nat_change_flags(sum, e, 0, NAT_ASSURED);
+	e->opening_at = LONG_AGO; /* It still needs a place, but is not taken for a forged one. */
+	return 0;
 }
 
 /* is_invitation tells whether a packet from the tunnel says that its sender has a free place; see dpr/invite.go. */
