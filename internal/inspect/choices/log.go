@@ -21,6 +21,8 @@ const (
 	MaxUnwritten = 1 << 17
 	// maxPicks is how many picks can wait for the engine's choice, as they do while the firewall is asked.
 	maxPicks = 256
+	// maxLinks is how far a search follows a chain. By chance, fewer than one chain in 10^14 is longer.
+	maxLinks = 16
 	// maxLocked is how many choices a reader copies before it lets the packets have the lock again.
 	maxLocked = 64
 
@@ -104,7 +106,7 @@ func (c *Log) oldest(count int) uint64 { return c.last - min(c.last, uint64(coun
 func (c *Log) at(n uint64) *entry { return &c.ring[n%uint64(len(c.ring))] }
 
 func (c *Log) head(made *control.Choice) *uint64 {
-	return &c.heads[(made.Conn+uint64(made.ISN)*hashing.Gamma)%uint64(len(c.heads))]
+	return &c.heads[hashing.Mix(made.Conn+uint64(made.ISN)*hashing.Gamma)%uint64(len(c.heads))]
 }
 
 func (c *Log) put(n uint64, made *control.Choice) *entry {
@@ -120,7 +122,7 @@ func (c *Log) put(n uint64, made *control.Choice) *entry {
 // find returns the entry of a choice's connection and its number, or nil if the connection is new.
 func (c *Log) find(made *control.Choice) (*entry, uint64) {
 	oldest := c.oldest(len(c.ring))
-	for n := *c.head(made); n >= oldest; n = c.at(n).older {
+	for n, links := *c.head(made), 0; n >= oldest && links < maxLinks; n, links = c.at(n).older, links+1 {
 		e := c.at(n)
 		if e.Conn != made.Conn || e.ISN != made.ISN {
 			continue
