@@ -10,8 +10,9 @@ import (
 // locks, and must not wait.
 type Journal interface {
 	// Note is told a choice, and must not keep the pointer. A choice is provisional until the handshake is complete, so one
-	// flow may have several: they have the same FlowKey and ISN, and the last one holds. But a choice with the reason
-	// [SamePorts], or one that is ByOffload, may be only a retransmitted SYN, and moves no flow that is known.
+	// flow may have several: they have the same FlowKey and ISN, and the one with the latest At holds. Those that are
+	// ByOffload come late, and so out of order. A choice may be only a retransmitted SYN, which changes nothing about a known
+	// flow: that is so if its reason is [SamePorts], or if it is ByOffload and names the host that the flow has.
 	Note(*Choice)
 	// NoteLost is told how many choices an Offload had no room to report.
 	NoteLost(n uint64)

@@ -64,6 +64,7 @@ type entry struct {
 	control.Choice
 	older       uint64
 	settles     time.Duration // after At
+	revised     microseconds  // after At, when the latest choice was made
 	isUnwritten bool
 }
 
@@ -95,7 +96,9 @@ func (c *Log) SetLogged(services []string) {
 	former, oldest := c.ring, c.oldest(Max)
 	c.ring, c.heads = ring, heads
 	for n := oldest; n <= c.last; n++ {
-		c.put(n, &former[n%Max].Choice).settles = former[n%Max].settles
+		old := &former[n%Max]
+		e := c.put(n, &old.Choice)
+		e.settles, e.revised = old.settles, old.revised
 	}
 	c.scanned = c.last
 }
@@ -153,14 +156,23 @@ func (c *Log) Note(made *control.Choice) {
 	if made.Reason == control.Waiting {
 		e.settles = maxWait
 	}
-	seen := &c.views[c.last%Max]
-	c.takeView(seen, made)
-	if made.Reason == control.ByPolicy && seen.summary != nil && seen.chosenID != made.Host {
-		e.Reason = control.Overruled
-	}
+	c.setReason(e, c.last, made)
 	if slices.Contains(c.logged, made.Service) {
 		e.isUnwritten = true
 		cadence.Signal(c.wake)
+	}
+}
+
+// setReason gives the entry with the number n the reason of a choice, and the view that explains it.
+func (c *Log) setReason(e *entry, n uint64, made *control.Choice) {
+	seen := new(view)
+	if n >= c.oldest(Max) {
+		seen = &c.views[n%Max]
+	}
+	c.takeView(seen, made)
+	e.Reason = made.Reason
+	if made.Reason == control.ByPolicy && seen.summary != nil && seen.chosenID != made.Host {
+		e.Reason = control.Overruled
 	}
 }
 
@@ -187,8 +199,9 @@ func (c *Log) takeView(seen *view, made *control.Choice) {
 // revise applies a further choice to the entry with the number n.
 func (c *Log) revise(e *entry, n uint64, made *control.Choice) {
 	age := made.At.Sub(e.At)
-	isServedAfterAll := made.Reason == control.FailedOpen && !e.Reason.HasHost() && age > 0
-	if isRepeatedSYN := made.ByOffload || made.Reason == control.SamePorts; isRepeatedSYN && !isServedAfterAll {
+	isLate := toMicroseconds(age) < e.revised
+	isSameHost := e.Reason.HasHost() && e.Host == made.Host
+	if isRepeatedSYN := made.Reason == control.SamePorts || made.ByOffload && (isLate || isSameHost); isRepeatedSYN {
 		e.settles = max(e.settles, 2*age+settleTime) // most clients double their pauses
 		return
 	}
@@ -201,11 +214,11 @@ func (c *Log) revise(e *entry, n uint64, made *control.Choice) {
 	case hasWaited:
 		e.Reason = control.Queued
 	case !former.Reason.HasHost(), former.Reason == control.SamePorts:
-		e.Reason = made.Reason
+		c.setReason(e, n, made)
 	case former.Host != made.Host:
 		e.Reason = control.Redispatched
 	}
-	e.Host, e.ByOffload = made.Host, made.ByOffload
+	e.Host, e.ByOffload, e.revised = made.Host, made.ByOffload, toMicroseconds(age)
 	isChanged := e.Host != former.Host || e.Reason.HasHost() != former.Reason.HasHost()
 
 	switch {

@@ -2,11 +2,14 @@ package choices
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/internal/util/hashing"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // A client chooses its ISNs, but not its Conn.
@@ -41,4 +44,43 @@ func TestSearchIsBounded(t *testing.T) {
 		}
 	}
 	require.Equal(t, 16, links)
+}
+
+func TestKernelServesRetransmission(t *testing.T) {
+	at := func(ms time.Duration) time.Time { return time.Unix(0, 0).Add(ms * time.Millisecond) }
+	engine := func(ms time.Duration, host string, why control.Reason) control.Choice {
+		return control.Choice{Service: "web", At: at(ms), Host: host, Reason: why}
+	}
+	kernel := func(ms time.Duration, why control.Reason) control.Choice {
+		return control.Choice{Service: "web", At: at(ms), Reason: why, ByOffload: true}
+	}
+	type steps = []control.Choice
+	atPeer, refused := engine(0, "h02", control.ByPolicy), engine(1, "", control.Refused)
+	byQuota, failedOpen := kernel(1000, control.ByPolicy), kernel(1000, control.FailedOpen)
+	for _, tt := range []struct {
+		name  string
+		steps steps
+		want  string
+	}{
+		{"refused, then the quota", steps{atPeer, refused, byQuota}, "^h01 policy: the kernel served it .* h01 had 2 conn"},
+		{"refused, then failing open", steps{atPeer, refused, failedOpen}, "^h01 failed-open"},
+		{"refused, and only repeated", steps{atPeer, refused, kernel(1000, control.SamePorts)}, "^ refused"},
+		{"peer gone, then the quota", steps{atPeer, byQuota}, "^h01 redispatched"},
+		{"peer gone, then failing open", steps{atPeer, failedOpen}, "^h01 failed-open"},
+		{"served here already", steps{engine(0, "", control.Bound), failedOpen}, "^h01 bound"},
+		{"late report of the first SYN", steps{engine(1001, "h03", control.Redispatched), byQuota}, "^h03 redispatched"},
+		{"late report of the second", steps{atPeer, refused, engine(1001, "h03", control.Redispatched), byQuota}, "^h03 redispatched"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			c := NewLog()
+			policy := c.Recording("web", policies.LeastConnections{})
+			policy.Build(snapshotOf(9, 1)).Pick(lb.Flow{}, 0)
+			policy.Build(snapshotOf(2, 9)).(lb.QuotaPicker).LocalQuota()
+			for _, made := range tt.steps {
+				c.Note(&made)
+			}
+			got := byConn(c)[0]
+			require.Regexp(t, tt.want, ServingHost(&got.Choice, "h01")+" "+reasons[got.Reason].name+": "+got.Explain("h01").Text)
+		})
+	}
 }
