@@ -19,8 +19,9 @@ const (
 	Max = 10000
 	// MaxUnwritten is how many choices a host keeps once a service is logged. That is 6 s at the default syn_rate.
 	MaxUnwritten = 1 << 17
-	// maxPicks is how many picks can wait for the engine's choice, as they do while the firewall is asked.
-	maxPicks = 256
+	// maxPicks is how many picks can wait for the engine's choice, as they do while the firewall is asked. That is twice as
+	// many as packets can wait, since the engine may ask again for another host.
+	maxPicks = 4096
 	// maxLinks is how far a search follows a chain. By chance, fewer than one chain in 10^14 is longer.
 	maxLinks = 16
 	// maxLocked is how many choices a reader copies before it lets the packets have the lock again.
@@ -30,6 +31,8 @@ const (
 	settleTime = 1500 * time.Millisecond
 	// maxWait is the same for a connection that waits for a free place. It is longer than the engine lets one wait.
 	maxWait = 15 * time.Second
+	// maxPickAge is longer than a packet waits for the firewall. An older pick was for an earlier connection.
+	maxPickAge = 3 * time.Second
 	// maxHandshake is how long clients retransmit a SYN.
 	maxHandshake = 130 * time.Second
 )
@@ -44,10 +47,11 @@ type Log struct {
 	views [Max]view
 	heads []uint64 // by hash, the number of the newest entry, which begins a chain of entry.older
 
-	numPicks uint64
-	picked   [maxPicks]uint64 // the lb.Flow.Conn of the picks, apart from them so that a search is quick
-	picks    [maxPicks]view
-	quotas   map[string]*view // by service, what the policy saw when it last gave the kernel a quota
+	// Picks are numbered and chained like the entries.
+	lastPick  uint64
+	picks     [maxPicks]pick
+	pickHeads [maxPicks]uint64 // by lb.Flow.Conn
+	quotas    map[string]*view // by service, what the policy saw when it last gave the kernel a quota
 
 	logged  []string // the services
 	scanned uint64   // the writer has seen the entries up to this one
@@ -66,6 +70,12 @@ type entry struct {
 	settles     time.Duration // after At
 	revised     microseconds  // after At, when the latest choice was made
 	isUnwritten bool
+}
+
+// A pick is a policy's answer that waits for the engine's choice.
+type pick struct {
+	conn, older uint64
+	view
 }
 
 // NewLog returns a Log in which no service is logged.
@@ -176,7 +186,7 @@ func (c *Log) setReason(e *entry, n uint64, made *control.Choice) {
 	}
 }
 
-// takeView sets seen to what the policy saw when it was asked about a connection. It is zero if the policy was not asked.
+// takeView sets seen to what the policy saw when it was asked about a connection. It is zero if that is not known.
 func (c *Log) takeView(seen *view, made *control.Choice) {
 	*seen = view{}
 	if made.ByOffload {
@@ -188,12 +198,31 @@ func (c *Log) takeView(seen *view, made *control.Choice) {
 	if made.Reason != control.ByPolicy && made.Reason.HasHost() {
 		return
 	}
-	for n := range min(c.numPicks, maxPicks) {
-		if i := (c.numPicks - n) % maxPicks; c.picked[i] == made.Conn {
-			*seen, c.picks[i].summary = c.picks[i], nil
-			return
+	head := &c.pickHeads[made.Conn%maxPicks]
+	for n, links := *head, 0; n > 0 && c.lastPick-n < maxPicks && links < maxLinks; links++ {
+		p := &c.picks[n%maxPicks]
+		if p.conn != made.Conn {
+			n = p.older
+			continue
 		}
+		if p.summary != nil && made.At.Sub(p.summary.built) < p.age+maxPickAge {
+			*seen = p.view
+		}
+		p.summary = nil
+		if n == c.lastPick { // Flows that do not wait use one slot, and so displace none that do.
+			*head, c.lastPick = p.older, n-1
+		}
+		return
 	}
+}
+
+func (c *Log) addPick(conn uint64, seen *view) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.lastPick++
+	p, head := &c.picks[c.lastPick%maxPicks], &c.pickHeads[conn%maxPicks]
+	p.conn, p.older, p.view = conn, *head, *seen
+	*head = c.lastPick
 }
 
 // revise applies a further choice to the entry with the number n.

@@ -84,3 +84,36 @@ func TestKernelServesRetransmission(t *testing.T) {
 		})
 	}
 }
+
+// The engine notes a redirect only when the firewall has answered.
+func TestPicksWaitForTheFirewall(t *testing.T) {
+	const burst = 2048
+	for _, tt := range []struct {
+		name            string
+		waiting, passed uint64 // how many picks follow, of flows that wait and that do not
+		pause           time.Duration
+		host, want      string
+	}{
+		{"a burst", burst, 0, 0, "h02", "^policy: h02 had 1 connection"},
+		{"overruled in a burst", burst, 0, 0, "h03", "^overruled"},
+		{"others pass", burst, 2 * maxPicks, 0, "h02", "^policy: h02 had 1 connection"},
+		{"lost", maxPicks, 0, 0, "h02", "is not known$"},
+		{"of an earlier connection", 0, 0, time.Minute, "", "^policy: .* was not asked"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			c := NewLog()
+			began := time.Now()
+			picker := c.Recording("web", policies.LeastConnections{}).Build(snapshotOf(9, 1, 5))
+			for i := range 1 + tt.waiting + tt.passed {
+				conn := hashing.Mix(i)
+				picker.Pick(lb.Flow{Conn: conn}, 0)
+				if i > tt.waiting {
+					c.Note(&control.Choice{Conn: conn, Host: "h02"})
+				}
+			}
+			c.Note(&control.Choice{Conn: hashing.Mix(0), At: began.Add(tt.pause), Host: tt.host})
+			got := byConn(c)[hashing.Mix(0)]
+			require.Regexp(t, tt.want, reasons[got.Reason].name+": "+got.Explain("h01").Text)
+		})
+	}
+}

@@ -105,12 +105,7 @@ func (p *recordingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	seen := p.summary.look(p.hosts, now-p.summary.clock, made)
 
 	// The engine may ask several times about one connection, so only its own choice makes an entry.
-	c := p.choices
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.numPicks++
-	c.picked[c.numPicks%maxPicks] = f.Conn
-	c.picks[c.numPicks%maxPicks] = seen
+	p.choices.addPick(f.Conn, &seen)
 	return made
 }
 

@@ -14,7 +14,7 @@ const maxCandidates = 8
 
 // A view is what a policy saw when it was asked, and what it chose.
 type view struct {
-	summary     *snapshotSummary // nil: the policy was not asked
+	summary     *snapshotSummary // nil: the policy was not asked, or its answer is lost
 	age         time.Duration    // of the snapshot
 	choice      lb.Choice
 	conns       [maxCandidates]int32 // of the summary's candidates
