@@ -33,6 +33,8 @@ const (
 	maxWait = 15 * time.Second
 	// maxPickAge is longer than a packet waits for the firewall. An older pick was for an earlier connection.
 	maxPickAge = 3 * time.Second
+	// maxRefusedPause is the silence that ends a refused UDP flow.
+	maxRefusedPause = 30 * time.Second
 	// maxHandshake is how long clients retransmit a SYN.
 	maxHandshake = 130 * time.Second
 )
@@ -143,6 +145,9 @@ func (c *Log) find(made *control.Choice) (*entry, uint64) {
 		lasts := maxHandshake
 		if made.Proto == flowstate.UDP { // nothing else tells two flows on the same ports apart
 			lasts = e.settles
+			if e.Reason == control.Refused && made.Reason == control.Refused {
+				lasts = e.revised.duration() + maxRefusedPause
+			}
 		}
 		if made.At.Sub(e.At) > lasts {
 			break

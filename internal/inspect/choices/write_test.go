@@ -54,6 +54,7 @@ func TestOneRecordForEachConnection(t *testing.T) {
 	const s, tcp, udp = time.Second, flowstate.TCP, flowstate.UDP
 	first := step{host: "h2"}
 	repeats := func(pause time.Duration) step { return step{pause, 0, "h2", control.SamePorts} }
+	refused := func(pause time.Duration) step { return step{pause, 0, "", control.Refused} }
 	for _, tt := range []struct {
 		name    string
 		service string
@@ -70,6 +71,9 @@ func TestOneRecordForEachConnection(t *testing.T) {
 		{"waits and is served", "web", tcp, []step{first, {reason: control.Waiting}, {4 * s, 0, "h2", 0}, {reason: control.Waiting}, {4 * s, 0, "h3", 0}}, []string{"h3 queued"}},
 		{"waits in vain", "web", tcp, []step{first, {reason: control.Waiting}, repeats(s), {9 * s, 0, "", control.Refused}}, []string{" refused"}},
 		{"refused datagrams", "web", udp, []step{{reason: control.Refused}, {reason: control.Refused}}, []string{" refused"}},
+		{"refused for long", "web", udp, []step{refused(0), refused(s), refused(s), refused(20 * s), refused(20 * s)}, []string{" refused"}},
+		{"refused, then served", "web", udp, []step{refused(0), refused(5 * s), {5 * s, 0, "h2", 0}}, []string{" refused", "h2 policy"}},
+		{"two refused flows", "web", udp, []step{refused(0), refused(time.Hour)}, []string{" refused", " refused"}},
 		{"repeated datagram", "web", udp, []step{first, {reason: control.Refused}, {s, 0, "h3", control.Redispatched}}, []string{"h3 redispatched"}},
 		{"two UDP flows", "web", udp, []step{first, {30 * s, 0, "h2", 0}}, []string{"h2 policy", "h2 policy"}},
 	} {
