@@ -60,10 +60,28 @@ func TestStatusBesideVRRP(t *testing.T) {
 	require.NotContains(t, text, "b redirects")
 }
 
+func TestQueueIsShown(t *testing.T) {
+	for name, tt := range map[string]struct {
+		counts      inspect.ServiceCounts
+		head, value string
+	}{
+		"no limit":           {inspect.ServiceCounts{}, "WAIT", "-"},
+		"a limit":            {inspect.ServiceCounts{MaxConnections: 10}, "QUEUED", "0"},
+		"a queue for a peer": {inspect.ServiceCounts{Queued: 7}, "QUEUED", "7"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var out strings.Builder
+			host := inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{"web": tt.counts}}
+			require.NoError(t, showCluster(&out, &inspect.Cluster{Host: "a", Hosts: []inspect.Host{host}}))
+			require.Regexp(t, "^HOST .* "+tt.head+" +MAY STOP\na .* "+tt.value+" +no\n", out.String())
+		})
+	}
+}
+
 func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
 	var none, ill strings.Builder
-	showHost(&none, &inspect.Host{ID: "a"}, time.Time{}, false, false)
-	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{"web": {}}}, time.Time{}, false, false)
+	showHost(&none, &inspect.Host{ID: "a"}, time.Time{}, columns{})
+	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.ServiceCounts{"web": {}}}, time.Time{}, columns{})
 	require.NotContains(t, none.String(), "unhealthy")
 	require.Contains(t, ill.String(), "web (unhealthy)")
 }

@@ -60,6 +60,7 @@ func (r *Router) briefStatus(st *loopState) status.Status {
 			Direct:           slices.Clone(service.Direct),
 			PeersAreDirect:   !service.BalancePeers,
 			Conns:            r.served(service.Name),
+			MaxConnections:   service.MaxConnections,
 			Work:             r.notifier.Work(service.Name),
 			OnlyServedHere:   st.OnlyServedHere[service.Name],
 			LonePort:         st.LonePorts[service.Name],
