@@ -1,0 +1,124 @@
+package bpf
+
+import (
+	"context"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/loadrule"
+)
+
+// The service web has one place. The parts share a runner, since loading the programs takes longer than all of them.
+func TestLimit(t *testing.T) {
+	skip.Long(t, "it loads the programs once more")
+	t.Parallel()
+	k := newRunner(t, 0, func(cfg *Config) { cfg.SYNRate = 1 })
+	ctx, stop := context.WithCancel(t.Context())
+	done := make(chan error)
+	go func() { done <- k.reportCountChanges(ctx) }()
+	defer func() {
+		stop()
+		require.NoError(t, <-done)
+	}()
+	for i, family := range []string{"IPv4", "IPv6"} {
+		for _, part := range []struct {
+			name string
+			test func(*testing.T, *runner, testAddrs)
+		}{
+			{"full server", fullServer}, {"overdue handshake", overdueHandshake}, {"invitation", invitation}, {"above the SYN rate", aboveSYNRate},
+		} {
+			t.Run(family+"/"+part.name, func(t *testing.T) {
+				requireFamily(t, i)
+				k.clearNAT(t)
+				k.setLimit(t, 1)
+				part.test(t, k, k.addrsOf(i))
+			})
+		}
+	}
+}
+
+func (k *runner) setLimit(t *testing.T, n int) {
+	require.NoError(t, k.change(func(s *datapath.State) { s.Treatments = map[string]datapath.Treatment{"web": {MaxConnections: n}} }))
+}
+
+// expireHandshakes lets so much time pass that no handshake holds a place.
+func (k *runner) expireHandshakes() {
+	for range workTicks {
+		k.progs.nat.countWork(make(map[string]loadrule.Work), (k.progs.nat.countedTick+1)*uint64(tick))
+	}
+}
+
+// The engine gets the SYN as the entry host has sent it, and is woken when the server closes.
+func fullServer(t *testing.T, k *runner, s testAddrs) {
+	second := dprtest.TCP(withPort(s.client, 40001), s.peer[dpr.L2], syn)
+	c := k.connection(t, s.client, s.peer[dpr.L2])
+	c.request(synFlag)
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"beside a handshake", second, "redirect", nil}})
+	c.reply(synFlag | ackFlag)
+	c.request(ackFlag)
+	c.request(finFlag | ackFlag)
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"beside a connection that only its client has closed", second, "redirect", nil}})
+
+	web := places{k.progs.nat, k.progs.nat.loadIndex("web")}
+	require.False(t, web.Take())
+	woken := make(chan struct{})
+	require.False(t, web.Await(func() { close(woken) }))
+	c.reply(finFlag | ackFlag)
+	<-woken
+	k.deliver(t, second)
+	k.expireHandshakes()
+}
+
+func overdueHandshake(t *testing.T, k *runner, s testAddrs) {
+	slow := k.connection(t, s.client, s.peer[dpr.L2])
+	slow.request(synFlag)
+	slow.reply(synFlag | ackFlag)
+	k.expireHandshakes()
+	quick := k.connection(t, withPort(s.client, 40001), s.peer[dpr.L2]).handshake()
+	ack := dprtest.TCP(slow.client, slow.frontend, segment(ackFlag, &slow.clientSeq, slow.serverSeq))
+	verdict, _ := k.run(t, k.progs.objects.Ingress, ack)
+	require.Regexp(t, "^drop, .*held", verdict)
+	quick.reply(finFlag | ackFlag)
+	k.deliver(t, ack)
+	require.False(t, places{k.progs.nat, k.progs.nat.loadIndex("web")}.Take(), "the slow client has the place now")
+}
+
+// An invitation belongs to no flow, so only its mark gets it to the engine.
+func invitation(t *testing.T, k *runner, s testAddrs) {
+	k.requireTunnel(t, s)
+	own, peer := k.tunnelEnds(tunnelPeer)
+	marked := func(mark uint16) []byte {
+		b := dprtest.TCP(s.own, netip.AddrPortFrom(s.peer[dpr.Tunnel].Addr(), 0), dprtest.Options{Flags: rstFlag | ackFlag, Ack: 1, Window: 0xca80})
+		var h header.Packet
+		require.Equal(t, header.OK, h.Parse(b))
+		header.TCP(b[h.L4:]).SetUrgent(mark)
+		header.PutChecksum(b[h.L4:], header.ProtoTCP, &h.Src, &h.Dst)
+		return b
+	}
+	verdict, out := k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, marked(0xf012), false))
+	require.Equal(t, "redirect", verdict)
+	require.Empty(t, dprtest.Diff(marked(0xf012), out))
+	verdict, _ = k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, marked(0), false))
+	require.Regexp(t, "^drop", verdict)
+}
+
+func aboveSYNRate(t *testing.T, k *runner, s testAddrs) {
+	firstLimited := func() (verdict string) {
+		for port := range uint16(1000) {
+			if verdict, _ = k.run(t, k.progs.objects.Ingress, dprtest.TCP(withPort(s.client, 1024+port), s.own, syn)); verdict != "redirect, captured SYN" {
+				break
+			}
+		}
+		return verdict
+	}
+	require.Equal(t, "drop, limited SYN", firstLimited())
+	k.setLimit(t, 0)
+	require.Equal(t, "pass, limited SYN", firstLimited())
+}
