@@ -23,6 +23,11 @@ import (
 var applicationSituations = []situation{
 	connectionLog,
 	connectionLogAtScale,
+	queuedBurst,
+	queuedAtDrainedHost,
+	queuedThroughRestart,
+	limitInDryRun,
+	wholeHAProxyFile,
 	{
 		// A deploy script tests h1, and a replica on h2 dials its primary on h1.
 		name: "one-host-is-meant", noNAT: true,
