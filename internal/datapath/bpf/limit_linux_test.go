@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -33,6 +34,7 @@ func TestLimit(t *testing.T) {
 			test func(*testing.T, *runner, testAddrs)
 		}{
 			{"full server", fullServer}, {"overdue handshake", overdueHandshake}, {"invitation", invitation}, {"above the SYN rate", aboveSYNRate},
+			{"refusal without a router", refusalWithoutRouter},
 		} {
 			t.Run(family+"/"+part.name, func(t *testing.T) {
 				requireFamily(t, i)
@@ -90,17 +92,35 @@ func overdueHandshake(t *testing.T, k *runner, s testAddrs) {
 	require.False(t, places{k.progs.nat, k.progs.nat.loadIndex("web")}.Take(), "the slow client has the place now")
 }
 
+// refusalWith returns a refusal with a further mark.
+func refusalWith(t *testing.T, from, to netip.AddrPort, mark uint16) []byte {
+	b := dprtest.TCP(from, to, dprtest.Options{Flags: rstFlag | ackFlag, Ack: 1, Window: 0xca80})
+	var h header.Packet
+	require.Equal(t, header.OK, h.Parse(b))
+	header.TCP(b[h.L4:]).SetUrgent(mark)
+	header.PutChecksum(b[h.L4:], header.ProtoTCP, &h.Src, &h.Dst)
+	return b
+}
+
+// The client of a full peer must outlast its entry host's restart. Only other refusals may reach it.
+func refusalWithoutRouter(t *testing.T, k *runner, s testAddrs) {
+	k.requireTunnel(t, s)
+	own, peer := k.tunnelEnds(tunnelPeer)
+	defer k.install(t, s, tunnelPeer)()
+	k.setAge(time.Second)
+	defer k.Heartbeat()
+	verdict, _ := k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, refusalWith(t, s.own, s.client, 0xf011), false))
+	require.Regexp(t, "^drop, .*held", verdict)
+	verdict, _ = k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, refusalWith(t, s.own, s.client, 0), false))
+	require.Regexp(t, "^redirect", verdict)
+}
+
 // An invitation belongs to no flow, so only its mark gets it to the engine.
 func invitation(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	own, peer := k.tunnelEnds(tunnelPeer)
 	marked := func(mark uint16) []byte {
-		b := dprtest.TCP(s.own, netip.AddrPortFrom(s.peer[dpr.Tunnel].Addr(), 0), dprtest.Options{Flags: rstFlag | ackFlag, Ack: 1, Window: 0xca80})
-		var h header.Packet
-		require.Equal(t, header.OK, h.Parse(b))
-		header.TCP(b[h.L4:]).SetUrgent(mark)
-		header.PutChecksum(b[h.L4:], header.ProtoTCP, &h.Src, &h.Dst)
-		return b
+		return refusalWith(t, s.own, netip.AddrPortFrom(s.peer[dpr.Tunnel].Addr(), 0), mark)
 	}
 	verdict, out := k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, marked(0xf012), false))
 	require.Equal(t, "redirect", verdict)

@@ -5,6 +5,7 @@
  * A handshake holds its place for WORK_TICKS, in the slot of its SYN's tick. Several processors may want the last place,
  * so each first counts itself in, then reads the count, and backs out if that is too high. */
 
+#define FULL_MARK 0xf011
 #define INVITATION_MARK 0xf012
 
 /* See Overbook in conntrack/counts.go. */
@@ -87,6 +88,12 @@ static __always_inline int admit_connection(struct nat_summary *sum, struct pack
 	nat_change_flags(sum, e, 0, NAT_ASSURED);
 	e->opening_at = LONG_AGO; /* It still needs a place, but is not taken for a forged one. */
 	return 0;
+}
+
+/* says_full tells whether a packet is the refusal of a host that has no place. */
+static __always_inline int says_full(struct packet *p)
+{
+	return is_marked_reset(p) && p->tcp.urg_ptr == bpf_htons(FULL_MARK);
 }
 
 /* is_invitation tells whether a packet from the tunnel says that its sender has a free place; see dpr/invite.go. */
