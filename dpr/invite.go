@@ -15,8 +15,7 @@ const invitationMark = 0xf012
 
 // noteAsker remembers to invite the entry host of a packet that has found no place.
 func (c *callState) noteAsker(j *job) {
-	own, _ := j.service.counterpart(c.view, j.key.Addr, j.hdr)
-	a := handshake.Asker{Service: j.key.Service, Frontend: j.hdr.Destination(), Own: header.AddrOf(own)}
+	a := handshake.Asker{Service: j.key.Service, Frontend: j.hdr.Destination()}
 	if c.view.foreign[j.key.Addr] {
 		a.Host = c.view.entryHost[j.key.Addr]
 	}
@@ -45,22 +44,40 @@ func (b *batch) inviteAskers() {
 	for _, a := range b.askers.Take(nil, b.now, b.awaitPlace) {
 		if a.Host == ThisHost {
 			b.redispatcher.handshakes.Invite(a.Service, func(host PeerID) bool { return host == ThisHost }, b.now)
-		} else if to := b.view.peer(a.Host); to != nil {
-			invitation := deferredPacket{verdict: ToPeer, peer: to.id, mode: max(to.mode, Tunnel)}
-			b.ready.push(invitation, func(buf []byte) []byte { return b.sender.appendInvitation(buf, a) })
+		} else {
+			b.invitePeer(a)
 		}
 	}
 }
 
-func (s sender) appendInvitation(buf []byte, a handshake.Asker) []byte {
-	p := Packet{Buf: make([]byte, header.IPv6Len+header.TCPLen)}
-	h := requestOf(TCP, FlowKey{Client: netip.AddrPortFrom(a.Own, 0), Frontend: a.Frontend})
+func (b *batch) invitePeer(a handshake.Asker) {
+	to := b.view.peer(a.Host)
+	own, found := b.view.findOwnAddr(a.Service, a.Frontend.Addr().Is4())
+	if to == nil || !found {
+		return
+	}
+	h := requestOf(TCP, FlowKey{Client: netip.AddrPortFrom(own, 0), Frontend: a.Frontend})
 	h.Version = 6
-	if a.Own.Is4() {
+	if own.Is4() {
 		h.Version = 4
 	}
-	s.replyRefusal(&p, &h, invitationMark)
-	return append(buf, p.Bytes()...)
+	p := Packet{Buf: make([]byte, header.IPv6Len+header.TCPLen)}
+	b.sender.replyRefusal(&p, &h, invitationMark)
+	invitation := deferredPacket{verdict: ToPeer, peer: to.id, mode: max(to.mode, Tunnel)}
+	b.ready.push(invitation, func(buf []byte) []byte { return append(buf, p.Bytes()...) })
+}
+
+// findOwnAddr returns an address of a service, in one family, by which the peers know this host.
+func (v *view) findOwnAddr(index uint16, is4 bool) (_ netip.Addr, found bool) {
+	for s := v.services[index]; s != nil; s = s.next {
+		for _, a := range s.Addrs {
+			i, isKnown := v.frontendIndex(new(a.As16()))
+			if isKnown && v.owner[i] == NoPeer && !s.Removed && a.Is4() == is4 {
+				return a, true
+			}
+		}
+	}
+	return netip.Addr{}, false
 }
 
 func isInvitation(p *Packet, h *header.Packet) bool {

@@ -3,6 +3,7 @@ package dpr_test
 import (
 	"fmt"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -179,6 +180,45 @@ func TestFreePlaceInvitesEntryHostsInTurn(t *testing.T) {
 			require.EqualValues(t, invitationUrgent, header.TCP(sent[0].Bytes()[sent[0].Len-header.TCPLen:]).Urgent())
 		}
 		require.Empty(t, invited())
+	}
+}
+
+// fullKernel is the Places of a kernel whose server is full, until free is called.
+type fullKernel struct {
+	isFree bool
+	onFree func()
+}
+
+func (k *fullKernel) Take() bool { return k.isFree }
+
+func (k *fullKernel) Await(f func()) bool {
+	k.onFree = f
+	return k.isFree
+}
+
+func (k *fullKernel) free() {
+	k.isFree = true
+	k.onFree()
+}
+
+func TestHostWithOffloadRefusesAndInvitesByItsOwnAddress(t *testing.T) {
+	c := newOffloadFixture(t)
+	require.NoError(t, c.Control().SetPeers(natPeers()))
+	c.constrainWeb(control.Constraints{MaxConnections: 1})
+	kernel := new(fullKernel)
+	require.NoError(t, c.Control().Load.SetSockets("web", control.Sockets{Live: new(atomic.Int32), Places: kernel}))
+	for i, from := range []netip.AddrPort{client, client6} {
+		kernel.isFree = false
+		dialled := netip.AddrPortFrom(h2Addrs[i], 80)
+		c.requireForward(c.fromNetwork(dprtest.TCP(from, dialled, dprtest.Options{Flags: syn})), "h2")
+		c.now = c.now.Add(time.Millisecond)
+		require.Empty(t, c.takeDeferred())
+
+		kernel.free()
+		sent := c.takeDeferred()
+		require.Len(t, sent, 1)
+		c.requireForward(sent[0], "h2")
+		require.Equal(t, dpr.FlowKey{Client: dialled, Frontend: netip.AddrPortFrom(ownAddrs[i], 0)}, endsIn(sent[0]))
 	}
 }
 

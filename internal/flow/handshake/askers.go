@@ -17,11 +17,9 @@ const inviteGap = time.Millisecond
 
 // An Asker is an entry host, possibly this one, whose SYN has found no place here.
 type Asker struct {
-	Service uint16
-	Host    flowstate.PeerID
-	// Frontend is what the client has dialled, and Own this host's counterpart of it.
-	Frontend netip.AddrPort
-	Own      netip.Addr
+	Service  uint16
+	Host     flowstate.PeerID
+	Frontend netip.AddrPort // what its client has dialled
 
 	since time.Duration
 }

@@ -88,7 +88,8 @@ func (c *Log) take(n uint64, now time.Time) (made control.Choice, isTaken, isHel
 		return made, false, true
 	}
 	e.isUnwritten = false
-	return e.Choice, true, false
+	isTaken = e.Reason != control.Waiting // Such a client has outlasted its router, and the next one logs it.
+	return e.Choice, isTaken, false
 }
 
 func newLogRecord(made *control.Choice, self string) slog.Record {

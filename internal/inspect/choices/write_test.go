@@ -69,6 +69,7 @@ func TestOneRecordForEachConnection(t *testing.T) {
 		{"silent peer", "web", tcp, []step{first, repeats(s), repeats(2 * s), repeats(4 * s), {0, 0, "", control.Redispatched}}, []string{"h1 redispatched"}},
 		{"moved too late", "web", tcp, []step{first, {3 * s, 0, "h3", control.Redispatched}}, []string{"h2 policy", "h3 redispatched"}},
 		{"waits and is served", "web", tcp, []step{first, {reason: control.Waiting}, {4 * s, 0, "h2", 0}, {reason: control.Waiting}, {4 * s, 0, "h3", 0}}, []string{"h3 queued"}},
+		{"still waits at the end", "web", tcp, []step{first, {reason: control.Waiting}}, nil},
 		{"waits in vain", "web", tcp, []step{first, {reason: control.Waiting}, repeats(s), {9 * s, 0, "", control.Refused}}, []string{" refused"}},
 		{"refused datagrams", "web", udp, []step{{reason: control.Refused}, {reason: control.Refused}}, []string{" refused"}},
 		{"refused for long", "web", udp, []step{refused(0), refused(s), refused(s), refused(20 * s), refused(20 * s)}, []string{" refused"}},
