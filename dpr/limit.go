@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -58,15 +59,26 @@ func (c *callState) overbooks(j *job) bool {
 	return c.balancer.isLimited() && j.service.count.Overbook(int32(c.balancer.MaxConnections), c.now)
 }
 
-// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
+// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none. That handshake
+// then counts for a while, so that new SYNs leave it the next place.
 func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
 	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&(header.SYN|header.RST) != 0 {
 		return false
 	}
-	if !conntrack.IsUncountedHandshake(entry) || c.admits(j) {
+	isCounted, isStalled := conntrack.DescribeHandshake(entry)
+	total := int(j.service.count.Local.Total())
+	switch {
+	case !conntrack.IsLocal(entry) || conntrack.StateOf(entry) != flowstate.Embryonic:
+		return false
+	case isCounted:
+		return isStalled && total > c.balancer.MaxConnections
+	case c.admits(j):
 		return false
 	}
-	conntrack.CountSegment(entry) // so that it is not taken for a forged one
+	conntrack.CountSegment(entry)
+	if total < 2*c.balancer.MaxConnections { // More would keep each other out.
+		c.view.countOpen(entry)
+	}
 	return true
 }
 

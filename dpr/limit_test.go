@@ -119,8 +119,32 @@ func TestOverdueHandshakeLosesItsPlace(t *testing.T) {
 		lateACK := dprtest.TCP(late.outer.Client, late.outer.Frontend, dprtest.Options{Flags: ack, Seq: late.seq, Ack: late.ack})
 		require.Equal(t, dpr.Drop, late.inject(lateACK).Verdict, "the server would have two connections")
 		other.close()
+		plan(2).requireFull() // The late client comes first.
 		require.Equal(t, dpr.ToStack, late.inject(lateACK).Verdict)
 		plan(2).requireFull()
+	})
+}
+
+func TestStalledClientsDoNotKeepEachOtherOut(t *testing.T) {
+	eachLimitedHost(t, 3, func(t *testing.T, plan func(int) *connection) {
+		stalled := []*connection{plan(0).halfOpen(), plan(1).halfOpen(), plan(2).halfOpen()}
+		stalled[0].wait(5 * time.Second)
+		first := plan(3).open()
+		plan(4).open()
+		plan(5).open()
+		countAdmitted := func() (n int) {
+			for _, c := range stalled {
+				segment := dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.ack})
+				if c.inject(segment).Verdict == dpr.ToStack {
+					n++
+				}
+			}
+			return n
+		}
+		require.Zero(t, countAdmitted())
+		first.close()
+		first.wait(3 * time.Second)
+		require.Equal(t, 1, countAdmitted())
 	})
 }
 

@@ -5,7 +5,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
-	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/flow/handshake"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -47,9 +46,7 @@ func (o *opener) isWaiting(j *job) bool {
 
 // joinLine puts a SYN that no host has into the line for a host, and reports whether there was room.
 func (o *opener) joinLine(j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) bool {
-	if hs.HasTried() && hs.Host() != ThisHost {
-		j.service.count.Returned.Add(1)
-	}
+	j.service.count.Returned.Add(uint64(hs.Redirects))
 	o.noteAttempt(j, hs.ISN(), NoPeer, control.Waiting)
 	return o.handshakes.Wait(hs, o.lineOf(j, host), why, &j.service.count.Queued, o.now)
 }
@@ -89,7 +86,7 @@ func leadsToLine(p *Packet, h *header.Packet, hs *handshake.Slot) bool {
 func (r *redispatcher) takeBack(j *job, entry *flowtable.Entry, hs *handshake.Slot, isFull bool) (mustDrop bool) {
 	host := hs.Host()
 	a := r.assigner.findAssignment(j, entry)
-	if hasAcceptedCopy := hs.Stage() == handshake.Replied || conntrack.IsConnected(a.State); hasAcceptedCopy {
+	if hasAcceptedCopy := hs.Stage() == handshake.Replied; hasAcceptedCopy {
 		return true
 	}
 	r.tallyOf(j, host).Settled.Add(1)
@@ -128,7 +125,8 @@ func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
 		o.dispatchSYN(p, j, hs, a, host, false)
 		return
 	}
-	// A retry is supervised: a silent peer then returns the SYN soon, and a reply stands for the lost invitation.
+	// A retry is supervised: a silent peer then returns the SYN soon, and a reply stands for the lost invitation. The
+	// price is that this one connection stays relayed.
 	if peer, isRetry := o.handshakes.TakeRetry(line); isRetry && o.mayRetry(j, line, peer) {
 		o.dispatchSYN(p, j, hs, a, peer, true)
 		return

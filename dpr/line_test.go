@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -302,9 +303,49 @@ func TestSilentPeerDoesNotSwallowTheLine(t *testing.T) {
 func TestLateRefusalDoesNotMoveAConnection(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.requireForward(h.send(syn, 1000, 0), "h2")
+		if h.from.Addr().Is6() { // The ACK of a supervised handshake frees its slot.
+			h.requireForward(h.send(syn, 1000, 0), "h2")
+		}
 		h.requireForward(h.send(ack, 1001, 78), "h2") // h2 has accepted a second copy of the SYN.
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", refusalOf(dpr.FlowKey{Client: h.from, Frontend: h.to}, 1000, fullUrgent)).Verdict)
 		require.Empty(t, h.after(time.Second))
 		h.requireForward(h.send(ack, 1001, 78), "h2")
 	})
+}
+
+func TestInheritedOfferIsNotTakenOffTheRedirects(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 1, control.Constraints{})
+		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
+		require.True(t, c.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: ends, Peer: "h2", State: flowstate.Embryonic}, c.now))
+		c.dial(0)
+		c.free("h2", 1)
+		c.run(5 * time.Millisecond)
+		require.Equal(t, dpr.ServiceStats{Served: 1, RedirectedOut: 1}, c.Stats().Services["web"])
+	})
+}
+
+// A countingJournal counts how often a SYN joins a line, or returns there.
+type countingJournal struct{ waits int }
+
+func (j *countingJournal) Note(c *control.Choice) {
+	if c.Reason == control.Waiting {
+		j.waits++
+	}
+}
+
+func (*countingJournal) NoteLost(uint64) {}
+
+func TestFreePlaceDoesNotCallTheWholeLine(t *testing.T) {
+	journal := new(countingJournal)
+	c := newBurst(handshake{newFixture(t, dpr.Config{Control: control.Config{Journal: journal}}), client, vip}, 2, control.Constraints{})
+	c.bans = func(host string, _ int) bool { return host == "h2" }
+	c.dialEach(300)
+	journal.waits = 0
+	for range 20 {
+		c.free("h3", 1)
+		c.run(5 * time.Millisecond)
+	}
+	require.Len(t, c.served, 20)
+	require.Less(t, journal.waits, 100)
 }

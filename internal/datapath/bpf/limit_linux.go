@@ -58,12 +58,18 @@ func (p places) fits(clock uint32, uncounted int32) bool {
 	} else {
 		held -= conntrack.Overbooking * overdue
 	}
-	return max(held, 1)+atomic.LoadInt32(&l.Connections) <= limit
+	held = max(held, 1)
+	for age := range uint32(workTicks) {
+		held += atomic.LoadInt32(&l.Stalled[(clock-age)%workSlots])
+	}
+	return held+atomic.LoadInt32(&l.Connections) <= limit
 }
 
 // expirePlaces frees the places of the handshakes that are too old, and forgets the grants whose SYNs were lost.
 func (t *natTable) expirePlaces(index, clock uint32) {
-	if l := &t.summary.Loads[index]; sumSlots(&l.Opening, clock, 1) == 0 {
+	l := &t.summary.Loads[index]
+	sumSlots(&l.Stalled, clock, 1)
+	if sumSlots(&l.Opening, clock, 1) == 0 {
 		atomic.StoreInt32(&l.Granted, 0)
 	}
 }

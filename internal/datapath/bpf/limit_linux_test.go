@@ -88,6 +88,8 @@ func overdueHandshake(t *testing.T, k *runner, s testAddrs) {
 	verdict, _ := k.run(t, k.progs.objects.Ingress, ack)
 	require.Regexp(t, "^drop, .*held", verdict)
 	quick.reply(finFlag | ackFlag)
+	require.False(t, places{k.progs.nat, k.progs.nat.loadIndex("web")}.Take(), "the slow client comes first")
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"beside a stalled client", dprtest.TCP(withPort(s.client, 40002), slow.frontend, syn), "redirect", nil}})
 	k.deliver(t, ack)
 	require.False(t, places{k.progs.nat, k.progs.nat.loadIndex("web")}.Take(), "the slow client has the place now")
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/conntrack"
 )
 
 // A SYN whose host is full waits in a line. A line calls its first SYNs in rounds, the engine offers each to one host, and
@@ -48,8 +49,11 @@ type line struct {
 	slots  []*Slot            // in the order of their arrival
 	length *atomic.Int32      // of all lines of the service
 	full   []flowstate.PeerID // the peers that were full and have not invited it since; the first is retried next
+	// inviters are the hosts that have invited it, and have not been found full since.
+	inviters []flowstate.PeerID
 
 	due, retryAt time.Duration // of the next round, and of the next try without an invitation
+	reconsiderAt time.Duration
 	round        time.Duration
 	size         int  // how many SYNs the next round calls; 0 counts as 1
 	numAway      int  // those of the last round that have not returned
@@ -89,9 +93,16 @@ func (t *Table) Wait(hs *Slot, name Line, why Cause, length *atomic.Int32, now t
 	if why == HostFull && !slices.Contains(l.full, hs.Host()) {
 		l.full = append(l.full, hs.Host())
 	}
-	hs.isPassedOver = why == FitsNoHost
+	hs.fitsNoHost = why == FitsNoHost
+	hs.isPassedOver = hs.fitsNoHost
 	l.insert(hs)
 	t.numInLines++
+	switch why {
+	case HostFull:
+		l.endInvitation(hs.Host())
+	case FitsNoHost:
+		l.endInvitation(conntrack.ThisHost)
+	}
 	if hs.HasWaited() {
 		l.noteReturn(why, now-hs.calledAt, now)
 	} else if len(l.slots) == 1 || l.hasPassedOver() {
@@ -143,6 +154,20 @@ func (l *line) reconsider() {
 	}
 }
 
+// endInvitation notes that a host has no room any more. Once no inviter has, the other SYNs that have fitted no host need not
+// be called. Otherwise a peer that refuses everybody would make each free place cost a call of the whole line.
+func (l *line) endInvitation(host flowstate.PeerID) {
+	i := slices.Index(l.inviters, host)
+	if i < 0 {
+		return
+	}
+	if l.inviters = slices.Delete(l.inviters, i, i+1); len(l.inviters) == 0 {
+		for _, hs := range l.slots {
+			hs.isPassedOver = hs.fitsNoHost
+		}
+	}
+}
+
 // TakeRetry returns a full peer that a line may try without an invitation, once in each retryInterval.
 func (t *Table) TakeRetry(name Line) (peer flowstate.PeerID, found bool) {
 	t.mu.Lock()
@@ -172,8 +197,14 @@ func (t *Table) Invite(service uint16, hasRoom func(flowstate.PeerID) bool, now 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for name, l := range t.lines {
-		if name.Service != service || name.IsBound && !hasRoom(name.Host) {
+		waitsForOther := name.IsBound && !hasRoom(name.Host)
+		if name.Service != service || waitsForOther {
 			continue
+		}
+		for _, host := range append(l.full, conntrack.ThisHost) {
+			if hasRoom(host) && !slices.Contains(l.inviters, host) {
+				l.inviters = append(l.inviters, host)
+			}
 		}
 		l.full = slices.DeleteFunc(l.full, hasRoom)
 		l.isInvited = true
@@ -214,6 +245,11 @@ func (t *Table) callRound(l *line, now time.Duration) {
 	if now >= l.retryAt {
 		l.mayRetry = true
 		l.retryAt = now + retryInterval
+		l.slots[0].isPassedOver = false
+	}
+	if now >= l.reconsiderAt {
+		l.reconsiderAt = now + avoidTime
+		l.inviters = l.inviters[:0] // Those that are left have refused without being full.
 		l.reconsider()
 	}
 
@@ -221,7 +257,10 @@ func (t *Table) callRound(l *line, now time.Duration) {
 	isBlocked := false // The order is worth waiting for a slot that is in use.
 	l.slots = slices.DeleteFunc(l.slots, func(hs *Slot) (isCalled bool) {
 		isBlocked = isBlocked || l.numAway == max(l.size, 1) || hs.isTaken()
-		if isBlocked || hs.isPassedOver && !hs.HasWaitedTooLong(now) {
+		if isBlocked {
+			return false
+		}
+		if hs.isPassedOver && !hs.HasWaitedTooLong(now) {
 			return false
 		}
 		t.call(l, hs, now)
@@ -257,6 +296,6 @@ func (t *Table) call(l *line, hs *Slot, now time.Duration) {
 // SeeksPlace reports whether a further SYN on the handshake's ports must go nowhere. If it did, two hosts might accept the
 // client: one the saved SYN, which is in a line or may return there, and another the client's copy.
 func (hs *Slot) SeeksPlace(isn uint32, now time.Duration) bool {
-	mayReturn := hs.HasWaited() && now-hs.calledAt < replyTime
-	return hs.isInLine || mayReturn && hs.isn == isn
+	mayReturn := hs.HasWaited() && now-hs.calledAt < replyTime && hs.isn == isn
+	return hs.isInLine || mayReturn
 }

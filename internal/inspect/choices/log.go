@@ -105,12 +105,15 @@ func (c *Log) SetLogged(services []string) {
 	if ring == nil {
 		return
 	}
-	former, oldest := c.ring, c.oldest(Max)
-	c.ring, c.heads = ring, heads
+	former := c.ring
+	oldest := c.oldest(Max)
+	c.ring = ring
+	c.heads = heads
 	for n := oldest; n <= c.last; n++ {
 		old := &former[n%Max]
 		e := c.put(n, &old.Choice)
-		e.settles, e.revised = old.settles, old.revised
+		e.settles = old.settles
+		e.revised = old.revised
 	}
 	c.scanned = c.last
 }
@@ -125,7 +128,8 @@ func (c *Log) head(made *control.Choice) *uint64 {
 }
 
 func (c *Log) put(n uint64, made *control.Choice) *entry {
-	e, head := c.at(n), c.head(made)
+	e := c.at(n)
+	head := c.head(made)
 	if e.isUnwritten {
 		c.dropped.Add(1)
 	}
@@ -215,7 +219,8 @@ func (c *Log) takeView(seen *view, made *control.Choice) {
 		}
 		p.summary = nil
 		if n == c.lastPick { // Flows that do not wait use one slot, and so displace none that do.
-			*head, c.lastPick = p.older, n-1
+			*head = p.older
+			c.lastPick = n - 1
 		}
 		return
 	}
@@ -225,8 +230,11 @@ func (c *Log) addPick(conn uint64, seen *view) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.lastPick++
-	p, head := &c.picks[c.lastPick%maxPicks], &c.pickHeads[conn%maxPicks]
-	p.conn, p.older, p.view = conn, *head, *seen
+	p := &c.picks[c.lastPick%maxPicks]
+	head := &c.pickHeads[conn%maxPicks]
+	p.conn = conn
+	p.older = *head
+	p.view = *seen
 	*head = c.lastPick
 }
 
@@ -235,7 +243,8 @@ func (c *Log) revise(e *entry, n uint64, made *control.Choice) {
 	age := made.At.Sub(e.At)
 	isLate := toMicroseconds(age) < e.revised
 	isSameHost := e.Reason.HasHost() && e.Host == made.Host
-	if isRepeatedSYN := made.Reason == control.SamePorts || made.ByOffload && (isLate || isSameHost); isRepeatedSYN {
+	isOldReport := made.ByOffload && (isLate || isSameHost)
+	if isRepeatedSYN := made.Reason == control.SamePorts || isOldReport; isRepeatedSYN {
 		e.settles = max(e.settles, 2*age+settleTime) // most clients double their pauses
 		return
 	}
@@ -252,7 +261,9 @@ func (c *Log) revise(e *entry, n uint64, made *control.Choice) {
 	case former.Host != made.Host:
 		e.Reason = control.Redispatched
 	}
-	e.Host, e.ByOffload, e.revised = made.Host, made.ByOffload, toMicroseconds(age)
+	e.Host = made.Host
+	e.ByOffload = made.ByOffload
+	e.revised = toMicroseconds(age)
 	isChanged := e.Host != former.Host || e.Reason.HasHost() != former.Reason.HasHost()
 
 	switch {

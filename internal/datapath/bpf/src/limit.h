@@ -11,9 +11,6 @@
 /* See Overbook in conntrack/counts.go. */
 #define OVERBOOKING 3
 
-/* A tick of the work_clock that is never recent. */
-#define LONG_AGO 1
-
 #define READ_ONCE(x) (*(volatile typeof(x) *)&(x))
 
 /* keeps_limit tells whether a service's limit is in force. It is while the router runs or restarts. */
@@ -40,6 +37,8 @@ static __always_inline int take_place(struct load *l, __u32 tick)
 	held += overdue <= (__s32)(l->limit / 4) ? overdue : -OVERBOOKING * overdue;
 	if (held < 1)
 		held = 1;
+	for (__u32 age = 0; age < WORK_TICKS; age++)
+		held += READ_ONCE(l->stalled[(tick - age) % WORK_SLOTS]);
 	/* This is read last, since a handshake is counted here before it leaves its slot. */
 	if (held + READ_ONCE(l->connections) <= (__s32)l->limit)
 		return 1;
@@ -80,13 +79,13 @@ static __always_inline int admit_connection(struct nat_summary *sum, struct pack
 {
 	struct load *l = load_of(sum, e);
 	/* The engine has not seen a SYN on the ports of a connection that may still be open. */
-	const int needs_place = p->redirected || e->opening_at || flags_before & NAT_OFFERED;
+	const int needs_place = p->redirected || e->opening_at || e->stalled_at || flags_before & NAT_OFFERED;
 
-	nat_set_opening(sum, e, 0);
+	nat_end_handshake(sum, e);
 	if (!needs_place || !keeps_limit(l) || READ_ONCE(l->connections) <= (__s32)l->limit)
 		return 1;
 	nat_change_flags(sum, e, 0, NAT_ASSURED);
-	e->opening_at = LONG_AGO; /* It still needs a place, but is not taken for a forged one. */
+	move_to_slot(sum, l->stalled, &e->stalled_at, sum->work_clock); /* New SYNs leave it the next place. */
 	return 0;
 }
 
