@@ -33,7 +33,7 @@ func (b *batch) awaitPlace(index uint16) (isFree bool) {
 		return sockets.Places.Await(b.askers.Hurry)
 	}
 	count.Local.OnEnd.Set(b.askers.Hurry)
-	return int(count.Local.Total()) < limit
+	return int(count.Local.Total()+count.Stalls.Len()) < limit
 }
 
 // inviteAskers invites those whose turn has come. The invitations of peers go into the ready queue.

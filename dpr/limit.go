@@ -1,7 +1,6 @@
 package dpr
 
 import (
-	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -34,6 +33,9 @@ func (c *callState) takePlace(j *job) bool {
 	count := &j.service.count
 	// The reservation keeps other goroutines from the place until the flow's entry counts.
 	reserved := count.Reserved.Add(1)
+	if j.hdr.IsSYN() {
+		reserved += count.Stalls.Len()
+	}
 	if sockets := count.Sockets.Load(); sockets != nil && sockets.Places != nil {
 		j.hasPlace = sockets.Places.Take()
 	} else {
@@ -59,26 +61,21 @@ func (c *callState) overbooks(j *job) bool {
 	return c.balancer.isLimited() && j.service.count.Overbook(int32(c.balancer.MaxConnections), c.now)
 }
 
-// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none. That handshake
-// then counts for a while, so that new SYNs leave it the next place.
+// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
 func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
 	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&(header.SYN|header.RST) != 0 {
 		return false
 	}
-	isCounted, isStalled := conntrack.DescribeHandshake(entry)
-	total := int(j.service.count.Local.Total())
-	switch {
-	case !conntrack.IsLocal(entry) || conntrack.StateOf(entry) != flowstate.Embryonic:
-		return false
-	case isCounted:
-		return isStalled && total > c.balancer.MaxConnections
-	case c.admits(j):
+	if !conntrack.IsUncountedHandshake(entry) {
 		return false
 	}
-	conntrack.CountSegment(entry)
-	if total < 2*c.balancer.MaxConnections { // More would keep each other out.
-		c.view.countOpen(entry)
+	stalls := &j.service.count.Stalls
+	if c.admits(j) {
+		stalls.Remove(j.key)
+		return false
 	}
+	stalls.Add(j.key, c.now)
+	conntrack.CountSegment(entry) // so that it is not taken for a forged one
 	return true
 }
 

@@ -143,7 +143,6 @@ func TestStalledClientsDoNotKeepEachOtherOut(t *testing.T) {
 		}
 		require.Zero(t, countAdmitted())
 		first.close()
-		first.wait(3 * time.Second)
 		require.Equal(t, 1, countAdmitted())
 	})
 }
@@ -174,6 +173,19 @@ func TestOneVanishedClientLetsInOnlyAFewOthersEarly(t *testing.T) {
 			plan(1 + i).halfOpen()
 		}
 		plan(5).requireFull()
+	})
+}
+
+func TestVanishedClientOverbooksOnlyOnce(t *testing.T) {
+	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+		vanished := plan(0).halfOpen()
+		vanished.wait(4 * time.Second)
+		for i := range 20 {
+			c := plan(1 + 2*i).halfOpen()
+			plan(2 + 2*i).requireFull()
+			c.client(rst, 0)
+			c.advance(250 * time.Millisecond)
+		}
 	})
 }
 
