@@ -3,25 +3,22 @@ package daemon
 import (
 	"encoding/json"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/lab/golden"
 )
 
-// After an upgrade or a rollback, a router reads the files of another release.
+// After an upgrade or a rollback, a router reads the files of another release. The release bcdb2696 wrote this drain.
 func TestFilesDoNotChange(t *testing.T) {
-	socket := filepath.Join(t.TempDir(), "socket")
-	require.Equal(t, socket+".bindings", persistenceFile(socket))
-	const text = `{"stop_serving":true,"stop_redirecting":true,"services":{"web":{"move_bound_clients":true}}}`
-	require.NoError(t, os.WriteFile(socket+".drain", []byte(text), 0o600))
-	got, err := loadDrains(socket)
+	require.Equal(t, "socket.bindings", persistenceFile("socket"))
+	got, err := loadDrains("testdata/socket")
 	require.NoError(t, err)
 	require.Equal(t, status.Drain{NoNewFlows: true, NoRedirects: true}, got.Drain)
-	require.Equal(t, map[string]status.Drain{"web": {MovesBoundClients: true}}, got.Services)
+	require.Equal(t, map[string]status.Drain{"web": {NoNewFlows: true, MovesBoundClients: true}}, got.Services)
+	golden.RequireKept(t, golden.Read(t, "testdata/socket.drain"), got)
 }
 
 // Before an upgrade or a rollback, a check asks a router of another release.
