@@ -2,9 +2,10 @@ package controlplane
 
 import (
 	"encoding/json"
+	"log/slog"
 	"net/netip"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
@@ -13,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/lab/golden"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
@@ -66,20 +67,22 @@ func TestMessagesDoNotChange(t *testing.T) {
 			[]control.SocketState{control.SocketUnknown, control.SocketOpening, control.SocketOpen, control.SocketGone},
 			`"AAECAw=="`, // the bytes 0 to 3
 		},
-		"checkpoint": {
-			checkpoint{
-				Written: time.Unix(0, 0).UTC(), Records: records,
-				Legacy: spec.Legacy{
-					Cluster:   "blue",
-					Endpoints: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: addrs, Removed: true}},
-				},
-			},
-			`{"cluster":"blue","written":"1970-01-01T00:00:00Z","records":[],"endpoints":[
-				{"Name":"web","Proto":6,"Port":80,"PortEnd":81,"Addrs":["192.0.2.1"],"Policy":null,"Removed":true}]}`,
-		},
 	} {
 		text, err := json.Marshal(tt.message)
 		require.NoError(t, err, name)
 		require.JSONEq(t, tt.want, string(text), name)
 	}
+}
+
+// The release bcdb2696 wrote this checkpoint, with all fields set, at the time at which the clock of synctest begins.
+func TestCheckpointOfTheReleaseIsRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		text := golden.Read(t, "testdata/checkpoint.json")
+		got := decodeCheckpoint("blue", text, slog.New(slog.DiscardHandler))
+		golden.RequireKept(t, text, got)
+
+		addrs := []netip.Addr{netip.MustParseAddr("192.0.2.18")}
+		want := []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: addrs, Removed: true}}
+		require.Equal(t, want, got.Endpoints)
+	})
 }
