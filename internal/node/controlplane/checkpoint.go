@@ -56,7 +56,7 @@ func (c *checkpointer) update(host *spec.Identity, out *cluster.Output, endpoint
 	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
 		return
 	}
-	saved := checkpoint{Legacy: spec.Legacy{Cluster: host.Cluster, Endpoints: endpoints}, Written: out.Now, Records: out.Records(out.Now)}
+	saved := checkpoint{Legacy: spec.NewLegacy(host.Cluster, endpoints), Written: out.Now, Records: out.Records(out.Now)}
 	if host.HasDefaultID {
 		saved.DefaultID = host.ID
 		saved.Addr = host.Addr
@@ -87,7 +87,7 @@ func decodeCheckpoint(name string, text []byte, log *slog.Logger) (saved checkpo
 // flows that were answered.
 func (last *checkpoint) mayLackUDPFlows(sp *spec.Spec, kind spec.Datapath) bool {
 	mayBeUnknown := func(service spec.Service) bool {
-		isNew := len(service.EndpointsNotIn(last.Endpoints)) > 0
+		isNew := len(service.EndpointsNotIn(last.Services())) > 0
 		kernelHasAll := !isNew && kind != spec.Userspace
 		return service.Proto == dpr.UDP && !kernelHasAll
 	}

@@ -21,7 +21,7 @@ func (l *loop) prepare() error {
 	inherited := decodeCheckpoint(l.firstSpec.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.firstSpec.Logger)
 	l.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
 	l.knowsPeers = len(inherited.Records) > 0 && !inherited.mayLackUDPFlows(first, l.parts.DatapathKind)
-	summary := l.pickers.Inherit(first, inherited.Endpoints, l.parts.Datapath.InheritedWait)
+	summary := l.pickers.Inherit(first, inherited.Services(), l.parts.Datapath.InheritedWait)
 	l.publish(func(st *loopState) { st.Summary = summary })
 
 	if err := l.applyFirstSpec(first, first.FormerServices(l.parts.Datapath.InheritedCheckpoint())); err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/lab/golden"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
@@ -83,6 +84,7 @@ func TestCheckpointOfTheReleaseIsRead(t *testing.T) {
 
 		addrs := []netip.Addr{netip.MustParseAddr("192.0.2.18")}
 		want := []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 81, Addrs: addrs, Removed: true}}
-		require.Equal(t, want, got.Endpoints)
+		require.Equal(t, want, got.Services())
+		require.Equal(t, got.Legacy, spec.NewLegacy("blue", want))
 	})
 }

@@ -2,18 +2,47 @@ package spec
 
 import (
 	"encoding/json"
+	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
 )
 
 // A Legacy is the part of a router's checkpoint that says what its flows belong to. The next router may be of another
-// release, so the names in JSON must not change. These include the fields of dpr.Service.
+// release, so the names in JSON must not change.
 type Legacy struct {
 	Cluster string `json:"cluster"`
 	// Endpoints are the protocols, addresses and ports of the router's services, former ones included. The kernel has
 	// tracked only the flows to these. A UDP service is left out while the router learns its sessions after a reload.
-	Endpoints []dpr.Service `json:"endpoints"`
+	Endpoints []savedEndpoint `json:"endpoints"`
+}
+
+// A savedEndpoint is a dpr.Service in a checkpoint. It has a type of its own, so that the public one can change.
+type savedEndpoint struct {
+	Name    string       `json:"Name"`
+	Proto   dpr.Proto    `json:"Proto"`
+	Port    uint16       `json:"Port"`
+	PortEnd uint16       `json:"PortEnd"`
+	Addrs   []netip.Addr `json:"Addrs"`
+	Policy  *struct{}    `json:"Policy"` // always null, since an endpoint has no policy
+	Removed bool         `json:"Removed"`
+}
+
+// NewLegacy returns the legacy of a router with these endpoints. It shares their lists of addresses.
+func NewLegacy(cluster string, endpoints []dpr.Service) Legacy {
+	saved := make([]savedEndpoint, len(endpoints))
+	for i, e := range endpoints {
+		saved[i] = savedEndpoint{Name: e.Name, Proto: e.Proto, Port: e.Port, PortEnd: e.PortEnd, Addrs: e.Addrs, Removed: e.Removed}
+	}
+	return Legacy{Cluster: cluster, Endpoints: saved}
+}
+
+// Services returns the endpoints in the engine's type. They share their lists of addresses with l.
+func (l *Legacy) Services() (list []dpr.Service) {
+	for _, e := range l.Endpoints {
+		list = append(list, dpr.Service{Name: e.Name, Proto: e.Proto, Port: e.Port, PortEnd: e.PortEnd, Addrs: e.Addrs, Removed: e.Removed})
+	}
+	return list
 }
 
 // FormerServices returns the services in the last router's checkpoint that have endpoints which sp lacks. They may have
