@@ -1,6 +1,9 @@
 package hashing
 
-import "math"
+import (
+	"hash/fnv"
+	"math"
+)
 
 // Rendezvous hashing ranks hosts for a key. The policy Rendezvous chooses by it, and so does the engine when a persistent
 // client needs another host. So both agree on who comes next.
@@ -10,12 +13,10 @@ import "math"
 
 // HostSeed returns the number that stands for a host. It is derived from the FNV-1a hash of the host's ID and a zero byte.
 func HostSeed(id string) uint64 {
-	const offsetBasis, prime = 14695981039346656037, 1099511628211
-	hash := uint64(offsetBasis)
-	for i := range len(id) {
-		hash = (hash ^ uint64(id[i])) * prime
-	}
-	return Mix(hash*prime + Gamma)
+	hash := fnv.New64a()
+	hash.Write([]byte(id))
+	hash.Write([]byte{0})
+	return Mix(hash.Sum64() + Gamma)
 }
 
 // RendezvousScore returns a host's score for a key. Among hosts of equal weight, the highest score wins.
