@@ -24,7 +24,7 @@ static __always_inline int keeps_limit(struct load *l)
 	return heartbeat_fresh(r) || (r && bpf_ktime_get_ns() < r->wait_until);
 }
 
-/* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. places.Take in limit_linux.go does
+/* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. Take in limit_linux.go does
  * the same for this host's clients. */
 static __always_inline int take_place(struct load *l, __u32 tick)
 {
