@@ -23,7 +23,7 @@ func TestFilesOfTheMigrationGuide(t *testing.T) {
 	guide, err := os.ReadFile("../../../docs/MIGRATING.md")
 	require.NoError(t, err)
 	files, key := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindAllStringSubmatch(string(guide), -1), secretFile(t)
-	require.Len(t, files, 4)
+	require.Len(t, files, 5)
 	for _, file := range files {
 		var s *Settings
 		require.NoError(t, h.Do(func() (err error) {
