@@ -5,9 +5,6 @@
  * A handshake holds its place for WORK_TICKS, in the slot of its SYN's tick. Several processors may want the last place,
  * so each first counts itself in, then reads the count, and backs out if that is too high. */
 
-#define FULL_MARK 0xf011
-#define INVITATION_MARK 0xf012
-
 /* See Overbook in conntrack/counts.go. */
 #define OVERBOOKING 3
 
