@@ -13,6 +13,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
 // A BPF file system has no plain files, so the checkpoint is an array that no program uses. Its entries, joined,
@@ -49,7 +50,7 @@ func (dp *Datapath) restoreCheckpoint() error {
 	dp.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
 	// Only the first Apply tells whether the checkpoint is still needed. A start that fails earlier must leave it.
 	dp.state.KeepsCheckpoint = checkpoint != nil
-	return wrap(ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
+	return wrap(syserr.Ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
 }
 
 // setFirstEndpoints captures the configured services, and the former ones of the inherited checkpoint if there is room.
@@ -71,7 +72,7 @@ func (dp *Datapath) saveCheckpoint(checkpoint []byte) error {
 		return nil
 	}
 	next := filepath.Join(pins.dir, nextCheckpoint)
-	err := ignore(os.Remove(next), fs.ErrNotExist)
+	err := syserr.Ignore(os.Remove(next), fs.ErrNotExist)
 	if err == nil {
 		err = pinCheckpoint(next, checkpoint)
 	}

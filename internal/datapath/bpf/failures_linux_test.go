@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // Whichever system call fails, the caller learns of it, and nothing is left half set up.
@@ -219,10 +218,11 @@ func TestFailuresOfRemoval(t *testing.T) {
 func TestFailuresOfTheFolder(t *testing.T) {
 	r := newSerialRig(t)
 	r.config.Pin = lab.PinDir(t)
+	nl := openHandle(t, r.host)
 	for in := range lab.Injections(t) {
 		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersDir(), 0o700)))
 		r.requireReported(in, func() error {
-			p, err := openPins(&network.Handle{Handle: r.host.Netlink()}, &r.config)
+			p, err := openPins(nl, &r.config)
 			return errors.Join(err, p.close())
 		}, "removeOrphans")
 	}

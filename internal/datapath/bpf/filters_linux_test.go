@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -12,8 +13,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
 // newFilterRig returns a started rig that has tc filters. Clients come by eth0, and by eth1, which has no address. Replies
@@ -44,17 +47,41 @@ func (r *rig) linkNamed(name string) netlink.Link {
 	return link
 }
 
+// filters returns the filters on an interface, as another program sees them.
+func (r *rig) filters(name string) (all []netlink.Filter) {
+	for _, hook := range filterHooks {
+		filters, err := r.host.Netlink().FilterList(r.linkNamed(name), uint32(hook))
+		require.NoError(r.t, err)
+		all = append(all, filters...)
+	}
+	return all
+}
+
 // ownFilters returns the router's filters on an interface.
 func (r *rig) ownFilters(name string) []netlink.Filter {
-	filters, err := listFilters(&network.Handle{Handle: r.host.Netlink()}, r.linkNamed(name))
-	require.NoError(r.t, err)
-	return slices.DeleteFunc(filters, func(f netlink.Filter) bool { return !isOwnFilter(f) })
+	return slices.DeleteFunc(r.filters(name), func(f netlink.Filter) bool {
+		return !strings.HasPrefix(f.(*netlink.BpfFilter).Name, filterPrefix)
+	})
 }
 
 func (r *rig) blockedBy() string {
 	stats, err := r.Stats()
 	require.NoError(r.t, err)
 	return stats.Blocked
+}
+
+func clsactOf(link netlink.Link) netlink.Qdisc {
+	return &netlink.Clsact{QdiscAttrs: netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Handle: 0xffff0000, Parent: netlink.HANDLE_CLSACT}}
+}
+
+// openHandle returns a handle of a host, which is open until the test ends.
+func openHandle(t testing.TB, host *lab.Host) (nl *network.Handle) {
+	require.NoError(t, host.Do(func() (err error) {
+		nl, err = network.OpenHandle()
+		return err
+	}))
+	t.Cleanup(nl.Close)
+	return nl
 }
 
 func ingressQdiscOf(link netlink.Link) netlink.Qdisc {
@@ -76,7 +103,7 @@ func TestDeletedFiltersComeBack(t *testing.T) {
 			}
 			qdisc := clsactOf(r.linkNamed(name))
 			require.NoError(t, r.host.Netlink().QdiscDel(qdisc))
-			require.NoError(t, ignore(r.host.Netlink().QdiscAdd(qdisc), unix.EEXIST))
+			require.NoError(t, syserr.Ignore(r.host.Netlink().QdiscAdd(qdisc), unix.EEXIST))
 			require.Eventually(t, areBack, beforePeriodicRepair, 10*time.Millisecond, "the qdisc was replaced")
 		})
 	}
@@ -138,7 +165,5 @@ func TestCloseLeavesFilterThatHasTakenThePlace(t *testing.T) {
 		require.NoError(t, r.host.Netlink().FilterReplace(other))
 	}
 	require.NoError(t, r.Close())
-	filters, err := listFilters(&network.Handle{Handle: r.host.Netlink()}, r.linkNamed("eth0"))
-	require.NoError(t, err)
-	require.Len(t, filters, 2)
+	require.Len(t, r.filters("eth0"), 2)
 }

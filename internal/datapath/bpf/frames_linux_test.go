@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // Some network cards leave all but the Ethernet header in a page. Some of the kernel's helpers then read what lies
@@ -121,8 +120,9 @@ func (p *tap) takeEveryPath(t *testing.T, s testAddrs, send func(t *testing.T, f
 // attach runs a program on the frames that eth1 receives, until detach is called.
 func (p *tap) attach(t *testing.T, ingress *ebpf.Program) (detach func() error) {
 	t.Helper()
+	nl := openHandle(t, p.host)
 	require.NoError(t, p.host.Do(func() (err error) {
-		detach, err = p.progs.attach(&network.Handle{Handle: p.host.Netlink()}, p.eth1, ingress, ebpf.AttachTCXIngress)
+		detach, err = p.progs.attach(nl, p.eth1, ingress, ebpf.AttachTCXIngress)
 		return err
 	}))
 	return detach

@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
 // A tap sees where packets really go, which a test run does not tell. It gives a runner's host a
@@ -32,7 +33,7 @@ func newTap(t *testing.T, k *runner) *tap {
 	t.Helper()
 	p, nl := &tap{runner: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
 	p.sender = openLink(t, k.host, 0).fd
-	require.NoError(t, ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
+	require.NoError(t, syserr.Ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
 	for name, link := range map[string]*netlink.Link{"eth1": &p.eth1, "cable": &p.cable} {
 		var err error
 		*link, err = nl.LinkByName(name)
@@ -63,7 +64,7 @@ func (p *tap) awaitDestination(t *testing.T, packet []byte, enters bool) string 
 	t.Helper()
 	for b, aux := make([]byte, 2000), make([]byte, 100); ; {
 		n, _, _, from, err := unix.Recvmsg(p.fd, b, aux, 0)
-		require.NoError(t, ignore(err, unix.EINTR))
+		require.NoError(t, syserr.Ignore(err, unix.EINTR))
 		if err != nil || !bytes.HasSuffix(b[:n], packet) {
 			continue
 		}

@@ -311,7 +311,7 @@ func TestReroutedCopiesAreNotCarried(t *testing.T) {
 	r.changeTables(t, func(t *table) {
 		t.create()
 		hook := nlconn.Nested(unix.NFTA_CHAIN_HOOK, uint32Attr(unix.NFTA_HOOK_HOOKNUM, unix.NF_INET_LOCAL_OUT), uint32Attr(unix.NFTA_HOOK_PRIORITY, 0))
-		t.addChain("output", stringAttr(unix.NFTA_CHAIN_TYPE, "route"), hook)
+		t.addChain("output", nlconn.String(unix.NFTA_CHAIN_TYPE, "route"), hook)
 		t.addRule("output", leavesBy("eth0"), isTCP, match{
 			&expr.Immediate{Register: register, Data: [][]byte{{0x45, 0x48}, {0x64, 0x80}}[t.index()]}, // the version, and AF21
 			&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: register, Base: expr.PayloadBaseNetworkHeader, Len: 2},

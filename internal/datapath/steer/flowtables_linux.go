@@ -24,10 +24,10 @@ func (d *Device) MayOffloadReplies() bool { return d.mayOffload.Load() }
 // destination of a service. After an error the last result stays. The caller holds mu.
 func (d *Device) inspectFlowtables() error {
 	all := make([]byte, nftHeaderLen)
-	flowtables, err := d.nft.dump(nftKind(unix.NFT_MSG_GETFLOWTABLE), all)
+	flowtables, err := d.nft.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETFLOWTABLE), all)
 	var rules [][]byte
 	if len(flowtables) > 0 {
-		rules, err = d.nft.dump(nftKind(unix.NFT_MSG_GETRULE), all)
+		rules, err = d.nft.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETRULE), all)
 	}
 	if err != nil {
 		return err

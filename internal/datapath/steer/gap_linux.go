@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
 
 // gapTable must keep its name, since a router of another release may have to remove it.
@@ -20,7 +21,7 @@ const gapTable = "carom_gap"
 // A call replaces the last one's hold, and one without interfaces ends it. It also ends after 30 s, in case the router
 // has died.
 func HoldReplies(interfaces []string, services []dpr.Service) error {
-	return withNetlink(func(nft, _ *conn) error {
+	return withNetlink(func(nft, _ *nlconn.Client) error {
 		if len(interfaces) == 0 {
 			return bothFamilies.removeTable(nft, gapTable)
 		}

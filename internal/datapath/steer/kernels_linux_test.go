@@ -9,6 +9,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/linux/clsact"
 )
 
 // fq drops the copies of packets that have a timestamp. Not every kernel has it.
@@ -29,7 +30,7 @@ func TestGuestFQ(t *testing.T) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	queueless, err := listQdiscs(r.route, "noqueue")
+	queueless, err := clsact.Interfaces(r.route, "noqueue")
 	require.NoError(t, err)
 	require.Contains(t, queueless, r.tunIndex)
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/linux/quick"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -150,13 +151,13 @@ func (q *questioner) bindLog() error {
 		return nil
 	}
 	const copied = header.IPv6Len + 60 // enough for any TCP header
-	config := message{Kind: logConfig, Body: slices.Concat(
+	config := nlconn.Message{Kind: logConfig, Body: slices.Concat(
 		big.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, gateGroup),
 		nlconn.Attr(logCommand, []byte{logCommandBind}),
 		nlconn.Attr(logMode, big.AppendUint32(nil, copied), []byte{logModeWithData, 0}),
 		uint32Attr(logBatch, 1),
 	)}
-	err := q.log.Exchange([]message{config}, nlconn.Silent, func(_ int, m message) error { return m.Err() })
+	err := q.log.Exchange([]nlconn.Message{config}, nlconn.Silent, func(_ int, m nlconn.Message) error { return m.Err() })
 	q.isBound = err == nil
 	return err
 }
@@ -263,7 +264,7 @@ func putQuestion(p *dpr.Packet, first *control.FirstPacket) {
 func (q *questioner) readAnswers(awaited uint16) (found bool) {
 	for q.log != nil && q.numOpen > 0 && !found {
 		n, err := quick.Read(q.log.FD, q.in[:])
-		if ignoreErrors(err, unix.ENOBUFS) != nil { // The clients of lost answers try again.
+		if syserr.Ignore(err, unix.ENOBUFS) != nil { // The clients of lost answers try again.
 			break
 		}
 		for m, err := range nlconn.Messages(q.in[:n]) {

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/clsact"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -50,12 +51,12 @@ func setPacketType(kind byte) match {
 
 // writeSpareTable lets the spare copies reach the hook prerouting. Their MAC address is not lo's, so IP would drop them
 // before that. It takes broadcasts.
-func writeSpareTable(nft *conn) error {
+func writeSpareTable(nft *nlconn.Client) error {
 	var x transaction
 	t := x.table(netdev, spareTable)
 	t.create()
 	t.queue(unix.NFT_MSG_DELRULE, 0)
-	t.addHook("ingress", unix.NF_NETDEV_INGRESS, 0, stringAttr(unix.NFTA_HOOK_DEV, "lo"))
+	t.addHook("ingress", unix.NF_NETDEV_INGRESS, 0, nlconn.String(unix.NFTA_HOOK_DEV, "lo"))
 	t.addRule("ingress", packetTypeIs(unix.PACKET_OTHERHOST), knowsNoConnection, setPacketType(unix.PACKET_BROADCAST))
 	return x.commit(nft)
 }
@@ -137,49 +138,8 @@ func (d *Device) returnReset(p *dpr.Packet, known *addrTable) bool {
 	return true
 }
 
-// A program is classic BPF.
-type program []unix.SockFilter
-
-// Where classic BPF finds what it knows about a packet, and the IP header.
-const (
-	atProtocol   = 0xfffff000 // SKF_AD_OFF
-	atPacketType = atProtocol + 4
-	atMark       = atProtocol + 20
-	atHasVLAN    = atProtocol + 48
-	atIPHeader   = 0xfff00000 // SKF_NET_OFF
-)
-
-func statement(code uint16, k uint32) program { return program{{Code: code, K: k}} }
-func load(size uint16, at uint32) program     { return statement(unix.BPF_LD|unix.BPF_ABS|size, at) }
-func keepBits(mask uint32) program            { return statement(unix.BPF_ALU|unix.BPF_AND, mask) }
-
-// onlyIf runs the body if a comparison of the loaded value with k has the wanted result.
-func onlyIf(comparison uint16, k uint32, wanted bool, body ...program) program {
-	test := unix.SockFilter{Code: unix.BPF_JMP | comparison, K: k, Jf: 1}
-	if wanted {
-		test.Jt, test.Jf = 1, 0
-	}
-	rest := slices.Concat(body...)
-	skip := statement(unix.BPF_JMP|unix.BPF_JA, uint32(len(rest)))
-	return slices.Concat(program{test}, skip, rest)
-}
-
-func ifEqual(k uint32, body ...program) program  { return onlyIf(unix.BPF_JEQ, k, true, body...) }
-func ifDiffer(k uint32, body ...program) program { return onlyIf(unix.BPF_JEQ, k, false, body...) }
-
-func (p program) attrs() []byte {
-	var code []byte
-	for _, i := range p {
-		code = native.AppendUint16(code, i.Code)
-		code = append(code, i.Jt, i.Jf)
-		code = native.AppendUint32(code, i.K)
-	}
-	length := nlconn.Attr(nl.TCA_BPF_OPS_LEN, native.AppendUint16(nil, uint16(len(p))))
-	return append(length, nlconn.Attr(nl.TCA_BPF_OPS, code)...)
-}
-
 // ifAnyAddr runs one instruction if the IP header has one of the addresses at an offset.
-func (f *family) ifAnyAddr(offset uint32, addrs []netip.Addr, then program) (p program) {
+func (f *family) ifAnyAddr(offset uint32, addrs []netip.Addr, then clsact.Program) (p clsact.Program) {
 	slices.SortFunc(addrs, netip.Addr.Compare)
 	for _, a := range slices.Compact(addrs) {
 		if !f.has(a) {
@@ -191,7 +151,7 @@ func (f *family) ifAnyAddr(offset uint32, addrs []netip.Addr, then program) (p p
 		}
 		for i := range words {
 			differs := unix.SockFilter{Code: unix.BPF_JMP | unix.BPF_JEQ, K: big.Uint32(a.AsSlice()[4*i:]), Jf: uint8(2*(words-i) - 1)}
-			p = append(append(p, load(unix.BPF_W, atIPHeader+offset+uint32(4*i))...), differs)
+			p = append(append(p, clsact.Load(unix.BPF_W, clsact.AtIPHeader+offset+uint32(4*i))...), differs)
 		}
 		p = append(p, then...)
 	}
@@ -199,109 +159,95 @@ func (f *family) ifAnyAddr(offset uint32, addrs []netip.Addr, then program) (p p
 }
 
 // ifReset runs the body for a reset without the flag ACK that has a port of a TCP service at an offset.
-func (f *family) ifReset(services []dpr.Service, portOffset uint32, body program) program {
-	loadTCP := func(size uint16, offset uint32) program {
-		return statement(unix.BPF_LD|unix.BPF_IND|size, atIPHeader+offset)
+func (f *family) ifReset(services []dpr.Service, portOffset uint32, body clsact.Program) clsact.Program {
+	loadTCP := func(size uint16, offset uint32) clsact.Program {
+		return clsact.Statement(unix.BPF_LD|unix.BPF_IND|size, clsact.AtIPHeader+offset)
 	}
-	var tests []program
+	var tests []clsact.Program
 	toBody := 1 // what follows the last test is the jump over the body
 	for _, s := range services {
 		if s.Proto == dpr.TCP {
-			jump := statement(unix.BPF_JMP|unix.BPF_JA, uint32(toBody))
-			test := onlyIf(unix.BPF_JGE, uint32(s.Port), true, onlyIf(unix.BPF_JGT, uint32(max(s.Port, s.PortEnd)), false, jump))
+			test := clsact.OnlyIf(unix.BPF_JGE, uint32(s.Port), true, clsact.OnlyIf(unix.BPF_JGT, uint32(max(s.Port, s.PortEnd)), false, clsact.Skip(toBody)))
 			tests = slices.Insert(tests, 0, test)
 			toBody += len(test)
 		}
 	}
-	isReset := slices.Concat(loadTCP(unix.BPF_B, tcpFlagsOffset), keepBits(header.RST|header.ACK), ifEqual(header.RST,
-		loadTCP(unix.BPF_H, portOffset), slices.Concat(tests...), statement(unix.BPF_JMP|unix.BPF_JA, uint32(len(body))), body))
+	isReset := slices.Concat(loadTCP(unix.BPF_B, tcpFlagsOffset), clsact.KeepBits(header.RST|header.ACK), clsact.IfEqual(header.RST,
+		loadTCP(unix.BPF_H, portOffset), slices.Concat(tests...), clsact.Skip(len(body)), body))
 	if f == ipv6 {
-		return ifEqual(unix.ETH_P_IPV6, load(unix.BPF_B, atIPHeader+6),
-			ifEqual(unix.IPPROTO_TCP, statement(unix.BPF_LDX|unix.BPF_IMM, header.IPv6Len), isReset))
+		return clsact.IfEqual(unix.ETH_P_IPV6, clsact.Load(unix.BPF_B, clsact.AtIPHeader+6),
+			clsact.IfEqual(unix.IPPROTO_TCP, clsact.Statement(unix.BPF_LDX|unix.BPF_IMM, header.IPv6Len), isReset))
 	}
-	return ifEqual(unix.ETH_P_IP, load(unix.BPF_B, atIPHeader+9), ifEqual(unix.IPPROTO_TCP,
-		load(unix.BPF_H, atIPHeader+6), keepBits(0x3fff), // it is no fragment
-		ifEqual(0, statement(unix.BPF_LDX|unix.BPF_B|unix.BPF_MSH, atIPHeader), isReset)))
+	return clsact.IfEqual(unix.ETH_P_IP, clsact.Load(unix.BPF_B, clsact.AtIPHeader+9), clsact.IfEqual(unix.IPPROTO_TCP,
+		clsact.Load(unix.BPF_H, clsact.AtIPHeader+6), clsact.KeepBits(0x3fff), // it is no fragment
+		clsact.IfEqual(0, clsact.Statement(unix.BPF_LDX|unix.BPF_B|unix.BPF_MSH, clsact.AtIPHeader), isReset)))
 }
 
 // resetFilters returns the options of an interface's filters, by their hooks. A hook that needs none has nil.
-func (r *ruleset) resetFilters(on nic, tun int) map[uint32][]byte {
+func (r *ruleset) resetFilters(on nic, tun int) map[clsact.Hook][]byte {
 	const minusOne = 0xffffffff // a match, or as a verdict "go on with the next filter"
-	result := func(k uint32) program { return statement(unix.BPF_RET, k) }
 	own := addrsOf(r.Services, dpr.TCP)
 	// What the engine delivers must come back on the interface by which it came; see addOwnRule.
 	here := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool {
 		return r.interfaces[a] != "" && r.interfaces[a] != on.name
 	})
-	var leaving, arriving program
+	var leaving, arriving clsact.Program
 	for _, f := range families {
-		protocol := load(unix.BPF_W, atProtocol)
+		protocol := clsact.Load(unix.BPF_W, clsact.AtProtocol)
 		leaving = slices.Concat(leaving, protocol,
-			f.ifReset(r.Services, srcPortOffset, f.ifAnyAddr(f.src, slices.Clone(own), result(uint32(netlink.TC_ACT_SHOT)))))
+			f.ifReset(r.Services, srcPortOffset, f.ifAnyAddr(f.src, slices.Clone(own), clsact.Return(uint32(netlink.TC_ACT_SHOT)))))
 		// The engine would take a packet from one of this host's addresses for a reply.
 		arriving = slices.Concat(arriving, protocol, f.ifReset(r.Services, dstPortOffset,
-			slices.Concat(f.ifAnyAddr(f.src, r.ownAddrs(), result(0)), f.ifAnyAddr(f.dst, slices.Clone(here), result(minusOne)))))
+			slices.Concat(f.ifAnyAddr(f.src, r.ownAddrs(), clsact.Return(0)), f.ifAnyAddr(f.dst, slices.Clone(here), clsact.Return(minusOne)))))
 	}
-	unmarked := func(body ...program) program { // The router's marks differ only in their last digit.
-		return slices.Concat(load(unix.BPF_W, atMark), keepBits(0xfffffff0), ifDiffer(Mark, body...))
+	unmarked := func(body ...clsact.Program) clsact.Program { // The router's marks differ only in their last digit.
+		return slices.Concat(clsact.Load(unix.BPF_W, clsact.AtMark), clsact.KeepBits(0xfffffff0), clsact.OnlyIf(unix.BPF_JEQ, Mark, false, body...))
 	}
-	leaving = slices.Concat(unmarked(leaving), result(minusOne))
+	leaving = slices.Concat(unmarked(leaving), clsact.Return(minusOne))
 	arriving = slices.Concat(
-		unmarked(load(unix.BPF_W, atPacketType), ifEqual(unix.PACKET_HOST, load(unix.BPF_W, atHasVLAN), ifEqual(0, arriving))),
-		result(0))
+		unmarked(clsact.Load(unix.BPF_W, clsact.AtPacketType), clsact.IfEqual(unix.PACKET_HOST, clsact.Load(unix.BPF_W, clsact.AtHasVLAN), clsact.IfEqual(0, arriving))),
+		clsact.Return(0))
 
-	options := map[uint32][]byte{netlink.HANDLE_MIN_EGRESS: nil, netlink.HANDLE_MIN_INGRESS: nil}
+	options := map[clsact.Hook][]byte{clsact.Egress: nil, clsact.Ingress: nil}
 	if len(own) == 0 || len(arriving) > unix.BPF_MAXINSNS || len(leaving) > unix.BPF_MAXINSNS {
 		return options
 	}
-	options[netlink.HANDLE_MIN_EGRESS] = nlconn.Nested(nl.TCA_OPTIONS,
-		leaving.attrs(), nlconn.Attr(nl.TCA_BPF_FLAGS, native.AppendUint32(nil, nl.TCA_BPF_FLAG_ACT_DIRECT)))
+	options[clsact.Egress] = slices.Concat(leaving.Option(), clsact.DirectAction)
 	const loopback = 1 // its index
 	var actions []nl.TcMirred
 	if on.mac != nil && on.index != loopback { // lo takes only Ethernet frames
-		actions = append(actions, mirred(netlink.TCA_EGRESS_MIRROR, loopback, netlink.TC_ACT_PIPE))
+		actions = append(actions, clsact.Mirred(netlink.TCA_EGRESS_MIRROR, loopback, netlink.TC_ACT_PIPE))
 	}
-	actions = append(actions, mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_STOLEN))
+	actions = append(actions, clsact.Mirred(netlink.TCA_EGRESS_MIRROR, tun, netlink.TC_ACT_STOLEN))
 	if len(here) > 0 && slices.Contains(r.Interfaces, on.name) {
-		options[netlink.HANDLE_MIN_INGRESS] = nlconn.Nested(nl.TCA_OPTIONS, arriving.attrs(), actionsAttr(actions...))
+		options[clsact.Ingress] = slices.Concat(arriving.Option(), clsact.Actions(actions...))
 	}
 	return options
 }
 
+func stopsResets(f clsact.Filter) bool { return f.Handle == resetHandle }
+
 // syncResetFilters gives an interface the filters that resetFilters has returned.
-func (e *egressFilters) syncResetFilters(c *conn, index int, wanted map[uint32][]byte) (err error) {
+func (e *egressFilters) syncResetFilters(wanted map[clsact.Hook][]byte) (err error) {
 	for hook, options := range wanted {
-		all, listErr := listFilters(c, index, hook)
-		i := slices.IndexFunc(all, filter.stopsResets)
-		isCurrent := i >= 0 && options != nil && bytes.Equal(options, e.resetFilters[hook])
+		all, listErr := e.qdisc.List(hook)
+		own := all.Where(stopsResets)
+		isCurrent := len(own) > 0 && options != nil && bytes.Equal(options, e.resetFilters[hook])
 		if listErr != nil || isCurrent {
 			err = errors.Join(err, listErr)
 			continue
 		}
-		priority := freePriority(all)
-		if i >= 0 {
-			priority = all[i].priority
-		}
-		which := tcHeader(index, resetHandle, hook, priority)
-		kind := stringAttr(nl.TCA_KIND, "bpf")
 		if options != nil {
-			addErr := c.do(unix.RTM_NEWTFILTER, unix.NLM_F_CREATE|unix.NLM_F_REPLACE, which, kind, options)
-			if err = errors.Join(err, addErr); addErr == nil {
+			putErr := e.qdisc.Put(clsact.Filter{Hook: hook, Priority: all.ChoosePriority(hook, stopsResets), Handle: resetHandle}, options)
+			if err = errors.Join(err, putErr); putErr == nil {
 				continue
 			}
 		}
-		if i >= 0 { // An outdated filter would stop resets that nobody lets go on.
-			err = errors.Join(err, ignoreErrors(c.do(unix.RTM_DELTFILTER, 0, which, kind), unix.ENODEV, unix.ENOENT))
-		}
+		err = errors.Join(err, e.qdisc.Delete(own)) // An outdated filter would stop resets that nobody lets go on.
 	}
 	e.resetFilters = wanted
 	if err != nil {
 		return fmt.Errorf("filters for resets: %w", err)
 	}
 	return nil
-}
-
-func removeResetFilters(c *conn, index int) error {
-	none := map[uint32][]byte{netlink.HANDLE_MIN_EGRESS: nil, netlink.HANDLE_MIN_INGRESS: nil}
-	return new(egressFilters).syncResetFilters(c, index, none)
 }

@@ -58,8 +58,8 @@ func (d *Device) readLimitedSYNs() {
 
 // readCounter returns the packets of the counter with which a chain begins. It returns 0 if the table is damaged, which
 // Run repairs and reports.
-func (f *family) readCounter(c *conn, chain string) uint64 {
-	rules, err := c.dump(nftKind(unix.NFT_MSG_GETRULE), f.tableHeader(tableName), stringAttr(unix.NFTA_RULE_CHAIN, chain))
+func (f *family) readCounter(c *nlconn.Client, chain string) uint64 {
+	rules, err := c.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETRULE), f.tableHeader(tableName), nlconn.String(unix.NFTA_RULE_CHAIN, chain))
 	if err != nil || len(rules) == 0 {
 		return 0
 	}

@@ -2,21 +2,25 @@ package network
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
 
 // A Handle is a netlink.Handle that asks for interfaces without their SR-IOV functions. The library asks for all of them.
 // With 222 their list overflows the length of a netlink attribute, and the response cannot be parsed.
 type Handle struct {
 	*netlink.Handle
-	sockets map[int]*nl.SocketHandle
+	// Route makes the requests that the library cannot.
+	Route *nlconn.Client
 }
 
 // threadHandle opens a socket for each request, in the namespace of the calling thread.
-var threadHandle = &Handle{Handle: new(netlink.Handle)}
+var threadHandle = &Handle{Handle: new(netlink.Handle), Route: nlconn.ThreadRoute}
 
 // OpenHandle opens sockets for routing requests in the namespace of the calling thread.
 func OpenHandle() (*Handle, error) {
@@ -24,78 +28,68 @@ func OpenHandle() (*Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	socket, err := nl.Subscribe(unix.NETLINK_ROUTE)
+	route, err := nlconn.Open(unix.NETLINK_ROUTE)
 	if err != nil {
 		handle.Close()
 		return nil, err
 	}
-	return &Handle{Handle: handle, sockets: map[int]*nl.SocketHandle{unix.NETLINK_ROUTE: {Socket: socket}}}, nil
+	return &Handle{Handle: handle, Route: route}, nil
 }
 
 // Close closes the sockets.
 func (h *Handle) Close() {
 	h.Handle.Close()
-	for _, s := range h.sockets {
-		s.Close()
-	}
+	h.Route.Close()
 }
 
 // LinkList returns all interfaces.
 func (h *Handle) LinkList() ([]netlink.Link, error) {
-	return h.getLinks(newLinkRequest(unix.NLM_F_DUMP, 0))
+	return h.listLinks(linkRequest(0))
 }
 
 // LinkByIndex returns an interface. If there is none, the error is a netlink.LinkNotFoundError for errors.As.
 func (h *Handle) LinkByIndex(index int) (netlink.Link, error) {
-	return h.getLink(newLinkRequest(unix.NLM_F_ACK, index))
+	return h.getLink(linkRequest(index))
 }
 
 // LinkByName is LinkByIndex for a main or an alternative name.
 func (h *Handle) LinkByName(name string) (netlink.Link, error) {
-	kind := unix.IFLA_IFNAME
+	kind := uint16(unix.IFLA_IFNAME)
 	if len(name) >= unix.IFNAMSIZ {
 		kind = unix.IFLA_ALT_IFNAME
 	}
-	request := newLinkRequest(unix.NLM_F_ACK, 0)
-	request.AddData(nl.NewRtAttr(kind, nl.ZeroTerminated(name)))
-	return h.getLink(request)
+	return h.getLink(linkRequest(0), nlconn.String(kind, name))
 }
 
-func newLinkRequest(flags, index int) *nl.NetlinkRequest {
+func linkRequest(index int) []byte {
 	// Only with some mask does the kernel size a listing's buffer for the largest interface.
 	const skipStatistics = 1 << 3 // RTEXT_FILTER_SKIP_STATS
-	request := nl.NewNetlinkRequest(unix.RTM_GETLINK, flags)
-	head := nl.NewIfInfomsg(unix.AF_UNSPEC)
-	head.Index = int32(index)
-	request.AddData(head)
-	request.AddData(nl.NewRtAttr(unix.IFLA_EXT_MASK, nl.Uint32Attr(skipStatistics)))
-	return request
+	head := nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(index)}}
+	return slices.Concat(head.Serialize(), nlconn.Uint32(unix.IFLA_EXT_MASK, skipStatistics))
 }
 
-func (h *Handle) getLink(request *nl.NetlinkRequest) (netlink.Link, error) {
-	links, err := h.getLinks(request)
-	if err != nil && !errors.Is(err, unix.ENODEV) {
-		return nil, err
-	}
-	if len(links) == 0 {
+func (h *Handle) getLink(request ...[]byte) (netlink.Link, error) {
+	body, err := h.Route.Get(unix.RTM_GETLINK, request...)
+	if errors.Is(err, unix.ENODEV) {
 		return nil, noLinkError{}
 	}
-	return links[0], nil
-}
-
-func (h *Handle) getLinks(request *nl.NetlinkRequest) ([]netlink.Link, error) {
-	request.Sockets = h.sockets
-	messages, err := request.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWLINK)
 	if err != nil {
 		return nil, err
 	}
-	links := make([]netlink.Link, len(messages))
-	for i, m := range messages {
-		if links[i], err = netlink.LinkDeserialize(nil, m); err != nil {
+	return netlink.LinkDeserialize(nil, body)
+}
+
+// listLinks returns what it has got even with EINTR; see [nlconn.Client.Dump].
+func (h *Handle) listLinks(request ...[]byte) (links []netlink.Link, _ error) {
+	bodies, dumpErr := h.Route.Dump(nlconn.Slow, unix.RTM_GETLINK, request...)
+	for _, body := range bodies {
+		link, err := netlink.LinkDeserialize(nil, body)
+		if err != nil {
 			return nil, err
 		}
+		links = append(links, link)
 	}
-	return links, nil
+	return links, dumpErr
 }
 
 // A noLinkError stands for a netlink.LinkNotFoundError, which only its own package can give a text.

@@ -20,6 +20,7 @@ type Conn struct {
 	// Seq is the sequence number of the next request.
 	Seq uint32
 
+	protocol  int
 	in, out   []byte
 	hasModule bool // the latest lookup has shown that the kernel need not wait for modprobe
 }
@@ -30,7 +31,7 @@ func Dial(protocol int) (*Conn, error) {
 	if err != nil {
 		return nil, os.NewSyscallError("netlink socket", err)
 	}
-	return &Conn{FD: fd}, nil
+	return &Conn{FD: fd, protocol: protocol}, nil
 }
 
 // Close closes the socket. Further calls do nothing, since the descriptor's number may belong to another file by then.
@@ -61,7 +62,10 @@ const (
 func (c *Conn) Exchange(requests []Message, mode Mode, handle func(i int, m Message) error) error {
 	read := unix.Read
 	write := unix.Write
-	if mode == Lookup && c.hasModule {
+	switch {
+	case mode != Lookup && c.protocol == unix.NETLINK_ROUTE:
+		write = send
+	case mode == Lookup && c.hasModule:
 		read = quick.Read
 		write = quick.Write
 	}
@@ -106,6 +110,9 @@ func (c *Conn) Exchange(requests []Message, mode Mode, handle func(i int, m Mess
 	}
 	return failure
 }
+
+// send is like unix.Write, but lab.Injections can make it fail, as it can the routing requests of package netlink.
+func send(fd int, b []byte) (int, error) { return len(b), unix.Send(fd, b, 0) }
 
 // encode numbers the requests, and returns their datagram. For a large one it enlarges the socket's buffer.
 func (c *Conn) encode(requests []Message) []byte {

@@ -56,6 +56,12 @@ func AppendAttr(b []byte, kind uint16, value []byte) []byte {
 // Attr encodes an attribute whose value consists of the parts.
 func Attr(kind uint16, parts ...[]byte) []byte { return AppendAttr(nil, kind, slices.Concat(parts...)) }
 
+// String encodes an attribute with a text.
+func String(kind uint16, s string) []byte { return Attr(kind, []byte(s), []byte{0}) }
+
+// Uint32 encodes an attribute with a number in the host's byte order.
+func Uint32(kind uint16, n uint32) []byte { return Attr(kind, native.AppendUint32(nil, n)) }
+
 // Nested encodes an attribute that holds others.
 func Nested(kind uint16, parts ...[]byte) []byte { return Attr(kind|unix.NLA_F_NESTED, parts...) }
 
