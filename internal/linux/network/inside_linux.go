@@ -10,6 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/gateway"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
 // maxListedRoutes is how many routes of each family Inside reads. A host may have a million.
@@ -103,37 +105,29 @@ func (h *Host) changesInside(msg syscall.NetlinkMessage) bool {
 	return isBehind || msg.Header.Type == unix.RTM_DELLINK // The kernel removes that interface's IPv4 routes silently.
 }
 
-// readFirstRoutes passes about maxListedRoutes routes to visit. It has a socket of its own, since only closing that ends a
-// listing early. The library would read on.
+// readFirstRoutes passes up to maxListedRoutes routes to visit. It has a socket of its own, since only closing that ends a
+// listing early.
 func (h *Host) readFirstRoutes(family uint8, visit func(syscall.NetlinkMessage)) error {
-	var socket *nl.NetlinkSocket
+	var conn *nlconn.Conn
 	if err := h.InNamespace(func() (err error) {
-		socket, err = nl.Subscribe(unix.NETLINK_ROUTE)
+		conn, err = nlconn.Dial(unix.NETLINK_ROUTE)
 		return err
 	}); err != nil {
 		return err
 	}
-	defer socket.Close()
-	request := nl.NewNetlinkRequest(unix.RTM_GETROUTE, unix.NLM_F_DUMP)
-	request.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: family}})
-	if err := socket.Send(request); err != nil {
-		return err
-	}
-	for n := 0; n < maxListedRoutes; {
-		messages, _, err := socket.Receive()
-		if err != nil {
-			return err
+	defer conn.Close()
+	head := nl.RtMsg{RtMsg: unix.RtMsg{Family: family}}
+	request := nlconn.Message{Kind: unix.RTM_GETROUTE, Flags: unix.NLM_F_DUMP, Body: head.Serialize()}
+	var count int
+	err := conn.Exchange([]nlconn.Message{request}, nlconn.Slow, func(_ int, m nlconn.Message) error {
+		if m.Kind == unix.NLMSG_ERROR {
+			return errors.New("the kernel lists no routes")
 		}
-		for _, msg := range messages {
-			switch msg.Header.Type {
-			case unix.NLMSG_DONE:
-				return nil
-			case unix.NLMSG_ERROR:
-				return errors.New("the kernel lists no routes")
-			}
-			visit(msg)
+		visit(syscall.NetlinkMessage{Header: syscall.NlMsghdr{Type: m.Kind}, Data: m.Body})
+		if count++; count == maxListedRoutes {
+			return nlconn.ErrEnough
 		}
-		n += len(messages)
-	}
-	return nil
+		return nil
+	})
+	return syserr.Ignore(err, nlconn.ErrEnough)
 }

@@ -39,7 +39,7 @@ func (h *Host) LocalClients() (*LocalClients, error) {
 	if err != nil {
 		return nil, err
 	}
-	links, err := RetryDump(h.nl.LinkList)
+	links, err := h.nl.LinkList()
 	if err != nil {
 		return nil, fmt.Errorf("list interfaces: %w", err)
 	}

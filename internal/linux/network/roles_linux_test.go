@@ -100,8 +100,7 @@ func TestIPv6NextHopIsAGateway(t *testing.T) {
 
 // No virtual card has SR-IOV functions, so the request is examined.
 func TestFunctionsOfCardsAreNotAskedFor(t *testing.T) {
-	request := newLinkRequest(unix.NLM_F_DUMP, 0).Serialize()
-	attrs, err := nl.ParseRouteAttrAsMap(request[unix.SizeofNlMsghdr+unix.SizeofIfInfomsg:])
+	attrs, err := nl.ParseRouteAttrAsMap(linkRequest(0)[unix.SizeofIfInfomsg:])
 	require.NoError(t, err)
 	require.Zero(t, nl.NativeEndian().Uint32(attrs[unix.IFLA_EXT_MASK].Value)&nl.RTEXT_FILTER_VF)
 }

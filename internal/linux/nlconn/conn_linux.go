@@ -2,6 +2,7 @@ package nlconn
 
 import (
 	"cmp"
+	"errors"
 	"os"
 
 	"golang.org/x/sys/unix"
@@ -56,6 +57,9 @@ const (
 	Silent
 )
 
+// ErrEnough is what a handler returns to leave the rest of a long dump unread. The Conn must then be closed.
+var ErrEnough = errors.New("netlink: enough of the dump was read")
+
 // Exchange sends requests in one datagram. It passes each response to handle, with the index of its request, and returns
 // the first error, after which it calls handle no more. It is for handle to check [Message.Err]. The body of a response
 // is valid until the next one. If a response is missing, the error wraps EAGAIN.
@@ -78,7 +82,7 @@ func (c *Conn) Exchange(requests []Message, mode Mode, handle func(i int, m Mess
 	}
 	// The reading goes on after a failure, since the kernel starts no dump before the previous one has been read.
 	var failure error
-	for unanswered := len(requests); unanswered > 0; {
+	for unanswered := len(requests); unanswered > 0 && failure != ErrEnough; {
 		n, err := read(c.FD, c.in)
 		switch {
 		case err == unix.EAGAIN && mode == Silent:

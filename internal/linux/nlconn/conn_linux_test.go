@@ -1,11 +1,13 @@
 package nlconn
 
 import (
+	"io"
 	"math"
 	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -97,4 +99,10 @@ func FuzzDecode(f *testing.F) {
 		Find(b, 1, 2)
 		require.Equal(t, string(b), string(Find(Nested(1, Attr(3, b), Attr(2, b)), 1, 2)))
 	})
+}
+
+func TestInterruptedListsAreRepeated(t *testing.T) {
+	errs := []error{netlink.ErrDumpInterrupted, io.EOF, nil}
+	_, err := RetryDump(func() ([]int, error) { defer func() { errs = errs[1:] }(); return nil, errs[0] })
+	require.ErrorIs(t, err, io.EOF)
 }

@@ -6,5 +6,7 @@
 // The libraries also know neither classic programs in tc filters nor dry runs of nftables transactions. And they request
 // an ACK for each message of a transaction, which overflows the buffer that a socket may have in a user namespace.
 //
+// A [Conn] is for those lookups. A [Client] makes all other requests that are encoded by hand, and a [Listener] waits for events.
+//
 // The package is empty on systems other than Linux.
 package nlconn
