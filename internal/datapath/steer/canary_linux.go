@@ -96,8 +96,6 @@ func (d *Device) checkDelivery() error {
 			arrived[firstCanaryPort+i] = true // no client comes by that interface, and the others still work
 		}
 	}
-	d.canaryMu.Lock()
-	defer d.canaryMu.Unlock()
 	for i, f := range families {
 		if !d.familyInUse[i].Load() {
 			continue

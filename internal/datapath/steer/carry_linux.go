@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -65,19 +66,19 @@ func (d *Device) addRoute(t Tuple, operation byte, a netip.Addr) {
 
 // routeKey loads a key of setRoutes. With IPv6 it has only the end of the client's address, which is at an offset. That
 // changes the mark, since nft has no other name for a part of an address.
-func (f *family) routeKey(client uint32) match {
+func (f *family) routeKey(client uint32) nft.Match {
 	const first = unix.NFT_REG32_00
 	word := func(to uint32, base expr.PayloadBase, offset, n uint32) expr.Any {
 		return &expr.Payload{DestRegister: first + to, Base: base, Offset: offset, Len: n}
 	}
-	key := match{
+	key := nft.Match{
 		word(0, expr.PayloadBaseTransportHeader, srcPortOffset, 2),
 		word(1, expr.PayloadBaseTransportHeader, dstPortOffset, 2),
 	}
 	if f == ipv4 {
 		return append(key, word(2, expr.PayloadBaseNetworkHeader, f.src, 4), word(3, expr.PayloadBaseNetworkHeader, f.dst, 4))
 	}
-	toMark := append(ipHeader(client+f.addrLen-4, 4), &expr.Meta{Key: expr.MetaKeyMARK, Register: register, SourceRegister: true})
+	toMark := append(nft.IPHeader(client+f.addrLen-4, 4), &expr.Meta{Key: expr.MetaKeyMARK, Register: nft.Register, SourceRegister: true})
 	return append(slices.Concat(toMark, key), &expr.Meta{Key: expr.MetaKeyMARK, Register: first + 2})
 }
 
@@ -91,24 +92,24 @@ func (f *family) routeKeyType() nftables.SetDatatype {
 // routeRegister has the address of a route.
 const routeRegister = unix.NFT_REG_2
 
-func (f *family) loadRoute(client uint32) match {
-	lookup := &expr.Lookup{SourceRegister: register, SetName: setRoutes, DestRegister: routeRegister, IsDestRegSet: true}
+func (f *family) loadRoute(client uint32) nft.Match {
+	lookup := &expr.Lookup{SourceRegister: nft.Register, SetName: setRoutes, DestRegister: routeRegister, IsDestRegSet: true}
 	return append(f.routeKey(client), lookup)
 }
 
 // updateRoutes adds the address in a control packet, or deletes the route of any packet.
-func (f *family) updateRoutes(operation, client uint32) match {
+func (f *family) updateRoutes(operation, client uint32) nft.Match {
 	value := &expr.Payload{DestRegister: routeRegister, Base: expr.PayloadBaseTransportHeader, Offset: controlDigest, Len: f.addrLen}
-	if operation == dynsetDelete { // the kernel wants a value even then
+	if operation == nft.DynsetDelete { // the kernel wants a value even then
 		value.Base = expr.PayloadBaseNetworkHeader
 		value.Offset = f.src
 	}
-	update := &expr.Dynset{Operation: operation, SetName: setRoutes, SrcRegKey: register, SrcRegData: routeRegister}
+	update := &expr.Dynset{Operation: operation, SetName: setRoutes, SrcRegKey: nft.Register, SrcRegData: routeRegister}
 	return append(f.routeKey(client), value, update)
 }
 
 // storeRoute writes the address of a route to an offset of the IP header, and corrects the checksums.
-func (f *family) storeRoute(offset uint32) match {
+func (f *family) storeRoute(offset uint32) nft.Match {
 	store := &expr.Payload{
 		OperationType:  expr.PayloadWrite,
 		SourceRegister: routeRegister,
@@ -122,109 +123,109 @@ func (f *family) storeRoute(offset uint32) match {
 		store.CsumType = expr.CsumTypeInet
 		store.CsumOffset = checksumOffset
 	}
-	return match{store}
+	return nft.Match{store}
 }
 
 // sendVia sends a copy to the neighbour of its route. The copy passes the firewall before the original goes on.
-func (f *family) sendVia() match {
-	return slices.Concat(f.loadRoute(f.src), setMark(markCarried), match{&expr.Dup{RegAddr: routeRegister}})
+func (f *family) sendVia() nft.Match {
+	return slices.Concat(f.loadRoute(f.src), nft.SetMark(markCarried), nft.Match{&expr.Dup{RegAddr: routeRegister}})
 }
 
 // writeCarry adds the sets, and the chains claimed and claimed_reply, for the packets whose tuples were added. It must
 // precede the other rules of the chains control and postrouting.
 func (r *ruleset) writeCarry(t *table) {
 	room := r.tupleRoom()
-	rarely := uint32Attr(unix.NFTA_SET_GC_INTERVAL, uint32(routeSweep.Milliseconds()))
+	rarely := nft.Uint32Attr(unix.NFTA_SET_GC_INTERVAL, uint32(routeSweep.Milliseconds()))
 	for _, set := range []string{setVia, setTo, setFrom} {
-		t.addSet(set, t.tupleType(), dynamicSet, room, rarely)
+		t.AddSet(set, t.tupleType(), dynamicSet, room, rarely)
 	}
-	t.addSet(setRoutes, t.routeKeyType(), dynamicSet|unix.NFT_SET_MAP, room, // nft 1.0.6 cannot load a map with an interval.
-		uint32Attr(unix.NFTA_SET_DATA_TYPE, t.addrType.GetNFTMagic()), uint32Attr(unix.NFTA_SET_DATA_LEN, t.addrLen))
-	t.addSet(setBusy, t.tupleType(), dynamicSet, room, rarely, durationAttr(unix.NFTA_SET_TIMEOUT, control.CarrierMemory))
-	t.addSet(setPassed, t.tupleType(), dynamicSet, room, durationAttr(unix.NFTA_SET_TIMEOUT, passedTimeout))
+	t.AddSet(setRoutes, t.routeKeyType(), dynamicSet|unix.NFT_SET_MAP, room, // nft 1.0.6 cannot load a map with an interval.
+		nft.Uint32Attr(unix.NFTA_SET_DATA_TYPE, t.addrType.GetNFTMagic()), nft.Uint32Attr(unix.NFTA_SET_DATA_LEN, t.addrLen))
+	t.AddSet(setBusy, t.tupleType(), dynamicSet, room, rarely, nft.DurationAttr(unix.NFTA_SET_TIMEOUT, control.CarrierMemory))
+	t.AddSet(setPassed, t.tupleType(), dynamicSet, room, nft.DurationAttr(unix.NFTA_SET_TIMEOUT, passedTimeout))
 	for _, chain := range []string{"claimed", "claimed_reply", "midstream", "midstream_reply", "try_via", "carried_out", "carried_in", "recall"} {
-		t.addChain(chain)
+		t.AddChain(chain)
 	}
 
 	// This is the engine's test for a predicted segment. If no router runs, the kernel also carries FINs and resets.
 	// No rule can compare two fields, so a header that ends beyond its segment passes. That changes no state, and the
 	// receiver's TCP drops it.
-	hasMinHeader := atLeast(transport(tcpDataOffset, 1), header.TCPLen/4<<4)
-	isPredicted := slices.Concat(is(tcpFlags(header.SYN|header.FIN|header.RST|header.ACK), header.ACK), hasMinHeader)
-	t.addRule("claimed", t.fragment(), capture)
+	hasMinHeader := nft.AtLeast(nft.Transport(tcpDataOffset, 1), header.TCPLen/4<<4)
+	isPredicted := slices.Concat(nft.Is(tcpFlags(header.SYN|header.FIN|header.RST|header.ACK), header.ACK), hasMinHeader)
+	t.AddRule("claimed", t.fragment(), capture)
 	for _, suffix := range []string{"", "_reply"} {
 		chain := "claimed" + suffix
 		target := "midstream" + suffix
-		t.addRule(chain, isPredicted, jump(target))
-		t.addRule(chain, is(tcpFlags(header.SYN), 0), hasAnyFlag(header.FIN|header.RST), stale, jump(target))
+		t.AddRule(chain, isPredicted, nft.Jump(target))
+		t.AddRule(chain, nft.Is(tcpFlags(header.SYN), 0), hasAnyFlag(header.FIN|header.RST), stale, nft.Jump(target))
 	}
-	t.addRule("claimed", setMark(0), capture)
-	t.addRule("claimed_reply", setMark(markSteal), accept)
+	t.AddRule("claimed", nft.SetMark(0), capture)
+	t.AddRule("claimed_reply", nft.SetMark(markSteal), nft.Accept)
 
-	hasHops := atLeast(ipHeader(uint32(t.hopLimit), 1), 2)
-	noteBusy := slices.Concat(t.tuple(), updateSet(dynsetUpdate, setBusy))
+	hasHops := nft.AtLeast(nft.IPHeader(uint32(t.hopLimit), 1), 2)
+	noteBusy := slices.Concat(t.tuple(), nft.UpdateSet(nft.DynsetUpdate, setBusy))
 	if !r.links.mayHaveFQ {
-		t.addRule("midstream", in(t.tuple(), setPassed), hasHops, t.sendVia(), drop)
+		t.AddRule("midstream", nft.In(t.tuple(), setPassed), hasHops, t.sendVia(), nft.Drop)
 	}
 	t.addOwnRule("midstream", r.ingressNames, r.peerAddrs(),
-		in(t.tuple(), setTo), alive, t.loadRoute(t.src), t.storeRoute(t.dst), goTo("carried_in"))
+		nft.In(t.tuple(), setTo), alive, t.loadRoute(t.src), t.storeRoute(t.dst), nft.GoTo("carried_in"))
 	if !r.links.mayHaveFQ {
-		t.addRule("midstream", in(t.tuple(), setVia), hasHops, alive, goTo("try_via"))
+		t.AddRule("midstream", nft.In(t.tuple(), setVia), hasHops, alive, nft.GoTo("try_via"))
 	}
-	t.addRule("midstream_reply", in(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), setMark(Mark), accept)
+	t.AddRule("midstream_reply", nft.In(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), nft.SetMark(Mark), nft.Accept)
 	t.addClientWorkRules("carried_in")
-	t.addRule("carried_in", setMark(0), accept)
+	t.AddRule("carried_in", nft.SetMark(0), nft.Accept)
 	t.writeViaTrial(noteBusy)
 	r.writeRouteControl(t)
 }
 
 // writeViaTrial adds the rules that notice whether the copies of sendVia get out. A segment that a firewall stops goes to
 // the engine, whose packets pass none, and so do the next ones.
-func (t *table) writeViaTrial(noteBusy match) {
-	t.addRule("try_via", t.sendVia(), in(t.tuple(), setPassed), noteBusy, drop)
-	t.addRule("try_via", fresh, jump("recall"))
+func (t *table) writeViaTrial(noteBusy nft.Match) {
+	t.AddRule("try_via", t.sendVia(), nft.In(t.tuple(), setPassed), noteBusy, nft.Drop)
+	t.AddRule("try_via", fresh, nft.Jump("recall"))
 
 	// The firewall may answer with a reset, which would end the connection. It may have the mark of the copy.
-	isNotFromEngine := isNot(meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
-	t.addRule("postrouting", knowsNoConnection, isNotFromEngine, in(t.reverseTuple(), setVia), alive, drop)
+	isNotFromEngine := nft.IsNot(nft.Meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
+	t.AddRule("postrouting", knowsNoConnection, isNotFromEngine, nft.In(t.reverseTuple(), setVia), alive, nft.Drop)
 
-	t.addRule("postrouting", markIs(markCarried), goTo("carried_out"))
-	t.addRule("carried_out", leavesBy("lo"), drop) // A rule has changed the copy, which was then routed by its destination.
-	isSegment := isNot(ipHeader(uint32(t.hopLimit), 1), 0)
-	t.addRule("carried_out", t.tuple(), updateSet(dynsetAdd, setPassed), isSegment, setMark(Mark), accept)
-	t.addRule("carried_out", drop) // a control packet, or there was no room
+	t.AddRule("postrouting", nft.MarkIs(markCarried), nft.GoTo("carried_out"))
+	t.AddRule("carried_out", nft.LeavesBy("lo"), nft.Drop) // A rule has changed the copy, which was then routed by its destination.
+	isSegment := nft.IsNot(nft.IPHeader(uint32(t.hopLimit), 1), 0)
+	t.AddRule("carried_out", t.tuple(), nft.UpdateSet(nft.DynsetAdd, setPassed), isSegment, nft.SetMark(Mark), nft.Accept)
+	t.AddRule("carried_out", nft.Drop) // a control packet, or there was no room
 }
 
 // writeRouteControl adds the rules for the control packets that add and delete routes.
 func (r *ruleset) writeRouteControl(t *table) {
 	// A control packet tries the way to a peer before any segment does, since a firewall might send the client an error.
-	isOpen := slices.Concat(t.sendVia(), in(t.tuple(), setPassed), t.tuple(), updateSet(dynsetDelete, setPassed))
+	isOpen := slices.Concat(t.sendVia(), nft.In(t.tuple(), setPassed), t.tuple(), nft.UpdateSet(nft.DynsetDelete, setPassed))
 	for _, kind := range []struct {
 		operation byte
 		set       string
 		client    uint32
-		isOpen    match
+		isOpen    nft.Match
 	}{
 		{carryVia, setVia, t.src, isOpen},
 		{carryTo, setTo, t.src, nil},
 		{carryFrom, setFrom, t.dst, nil},
 	} {
 		chain := "add_" + kind.set
-		t.addChain(chain)
-		t.addRule("control", operationIs(kind.operation), goTo(chain))
-		t.addRule(chain, in(t.tuple(), kind.set), drop)
-		t.addRule(chain, t.loadRoute(kind.client), t.storeRoute(t.src), drop) // The key is taken. nft wants the value to be used.
-		t.addRule(chain, t.updateRoutes(dynsetAdd, kind.client), kind.isOpen, t.tuple(), updateSet(dynsetAdd, kind.set), drop)
-		t.addRule(chain, t.updateRoutes(dynsetDelete, kind.client))
-		t.addRule(chain, drop)
-		t.addRule("recall", in(t.tuple(), kind.set), t.tuple(), updateSet(dynsetDelete, kind.set),
-			t.tuple(), updateSet(dynsetDelete, setPassed), t.updateRoutes(dynsetDelete, kind.client))
+		t.AddChain(chain)
+		t.AddRule("control", operationIs(kind.operation), nft.GoTo(chain))
+		t.AddRule(chain, nft.In(t.tuple(), kind.set), nft.Drop)
+		t.AddRule(chain, t.loadRoute(kind.client), t.storeRoute(t.src), nft.Drop) // The key is taken. nft wants the value to be used.
+		t.AddRule(chain, t.updateRoutes(nft.DynsetAdd, kind.client), kind.isOpen, t.tuple(), nft.UpdateSet(nft.DynsetAdd, kind.set), nft.Drop)
+		t.AddRule(chain, t.updateRoutes(nft.DynsetDelete, kind.client))
+		t.AddRule(chain, nft.Drop)
+		t.AddRule("recall", nft.In(t.tuple(), kind.set), t.tuple(), nft.UpdateSet(nft.DynsetDelete, kind.set),
+			t.tuple(), nft.UpdateSet(nft.DynsetDelete, setPassed), t.updateRoutes(nft.DynsetDelete, kind.client))
 	}
 	// A drop is the cheaper answer, since an accepted packet wakes the router. So idle connections get it.
-	t.addRule("control", operationIs(askCarried), notIn(t.tuple(), setBusy), drop)
-	t.addRule("control", operationIs(askCarried), accept)
-	t.addRule("control", operationIs(recallRoute), jump("recall"))
-	t.addRule("control", operationIs(recallRoute), drop)
-	t.addRule("control", isTCP, operationIn(addFlow, deleteFlow), jump("recall"))
-	t.addRule("control", setMark(markControl))
+	t.AddRule("control", operationIs(askCarried), nft.NotIn(t.tuple(), setBusy), nft.Drop)
+	t.AddRule("control", operationIs(askCarried), nft.Accept)
+	t.AddRule("control", operationIs(recallRoute), nft.Jump("recall"))
+	t.AddRule("control", operationIs(recallRoute), nft.Drop)
+	t.AddRule("control", isTCP, operationIn(addFlow, deleteFlow), nft.Jump("recall"))
+	t.AddRule("control", nft.SetMark(markControl))
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
@@ -284,9 +285,9 @@ func TestFirewallThatBeginsToResetEndsNoConnection(t *testing.T) {
 		c := r.carry(t, a).via
 		require.True(t, r.isCarried(t, c, dprtest.ACK))
 		r.changeTables(t, func(t *table) {
-			t.create()
-			t.addHook("output", unix.NF_INET_LOCAL_OUT, 0)
-			t.addRule("output", leavesBy("eth0"), isTCP, ports(dstPortOffset, 80, 80), match{&expr.Reject{Type: unix.NFT_REJECT_TCP_RST}})
+			t.Create()
+			t.AddHook("output", unix.NF_INET_LOCAL_OUT, 0)
+			t.AddRule("output", nft.LeavesBy("eth0"), isTCP, nft.Ports(dstPortOffset, 80, 80), nft.Match{&expr.Reject{Type: unix.NFT_REJECT_TCP_RST}})
 		}, "firewall")
 		wire := r.openWire(t, a)
 		require.Eventually(t, func() bool {
@@ -294,7 +295,7 @@ func TestFirewallThatBeginsToResetEndsNoConnection(t *testing.T) {
 			return who == engine
 		}, timeout, tick)
 		r.CarryVia(c.Tuple, a.client)
-		r.changeTables(t, (*table).remove, "firewall")
+		r.changeTables(t, (*table).Remove, "firewall")
 		require.False(t, r.isCarried(t, c, dprtest.ACK), "the route is gone, and did not come back")
 		for _, b := range readAll(wire) {
 			h := parse(b)
@@ -309,12 +310,12 @@ func TestReroutedCopiesAreNotCarried(t *testing.T) {
 	r := newTestbed(t, Config{})
 	r.setHeartbeats(t, setFresh, setAlive)
 	r.changeTables(t, func(t *table) {
-		t.create()
-		hook := nlconn.Nested(unix.NFTA_CHAIN_HOOK, uint32Attr(unix.NFTA_HOOK_HOOKNUM, unix.NF_INET_LOCAL_OUT), uint32Attr(unix.NFTA_HOOK_PRIORITY, 0))
-		t.addChain("output", nlconn.String(unix.NFTA_CHAIN_TYPE, "route"), hook)
-		t.addRule("output", leavesBy("eth0"), isTCP, match{
-			&expr.Immediate{Register: register, Data: [][]byte{{0x45, 0x48}, {0x64, 0x80}}[t.index()]}, // the version, and AF21
-			&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: register, Base: expr.PayloadBaseNetworkHeader, Len: 2},
+		t.Create()
+		hook := nlconn.Nested(unix.NFTA_CHAIN_HOOK, nft.Uint32Attr(unix.NFTA_HOOK_HOOKNUM, unix.NF_INET_LOCAL_OUT), nft.Uint32Attr(unix.NFTA_HOOK_PRIORITY, 0))
+		t.AddChain("output", nlconn.String(unix.NFTA_CHAIN_TYPE, "route"), hook)
+		t.AddRule("output", nft.LeavesBy("eth0"), isTCP, nft.Match{
+			&expr.Immediate{Register: nft.Register, Data: [][]byte{{0x45, 0x48}, {0x64, 0x80}}[t.index()]}, // the version, and AF21
+			&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: nft.Register, Base: expr.PayloadBaseNetworkHeader, Len: 2},
 		})
 	}, "qos")
 	eachFamily(t, func(t *testing.T, a addrs) { require.False(t, r.isCarried(t, r.carry(t, a).via, dprtest.ACK)) })

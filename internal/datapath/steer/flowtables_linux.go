@@ -6,6 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/dnat"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
@@ -23,11 +24,10 @@ func (d *Device) MayOffloadReplies() bool { return d.mayOffload.Load() }
 // inspectFlowtables looks for rules that fill a flowtable whatever the port is, on a host that translates the
 // destination of a service. After an error the last result stays. The caller holds mu.
 func (d *Device) inspectFlowtables() error {
-	all := make([]byte, nftHeaderLen)
-	flowtables, err := d.nft.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETFLOWTABLE), all)
-	var rules [][]byte
-	if len(flowtables) > 0 {
-		rules, err = d.nft.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETRULE), all)
+	hasFlowtables, err := d.nft.HasFlowtables()
+	var rules []nft.Rule
+	if hasFlowtables {
+		rules, err = d.nft.Rules(nft.TableID{}, "")
 	}
 	if err != nil {
 		return err
@@ -54,7 +54,7 @@ func (d *Device) inspectFlowtables() error {
 
 // mayTranslateService reports whether a NAT rule of nftables may apply to a service. In doubt it does.
 func (d *Device) mayTranslateService() bool {
-	rules, err := d.nat.Read()
+	rules, err := dnat.ReadFrom(d.nft)
 	if err != nil {
 		return true
 	}
@@ -77,11 +77,11 @@ type ruleTraits struct {
 	translates bool // it changes destinations
 }
 
-func readRule(rule []byte) (traits ruleTraits) {
-	for _, e := range nlconn.Attrs(nlconn.Find(rule[nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS)) {
-		field := func(kind uint16) []byte { return nlconn.Find(e, unix.NFTA_EXPR_DATA, kind) }
+func readRule(rule nft.Rule) (traits ruleTraits) {
+	for name, attrs := range rule.Expressions {
+		field := func(kind uint16) []byte { return nlconn.Find(attrs, kind) }
 		has := func(kind uint16, value uint32) bool { return slices.Equal(field(kind), big.AppendUint32(nil, value)) }
-		switch unix.ByteSliceToString(nlconn.Find(e, unix.NFTA_EXPR_NAME)) {
+		switch name {
 		case "flow_offload":
 			traits.offloads = true
 		case "ct":

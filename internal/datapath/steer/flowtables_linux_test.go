@@ -10,7 +10,7 @@ import (
 
 // This needs no flowtable, which many kernels lack. TestGuestFlowtable has one.
 func TestOnlyNATOfAServiceCounts(t *testing.T) {
-	nft := findNft(t)
+	runNft := findNft(t)
 	r := newHosts(t)
 	state := defaultState()
 	withWide := state.Services
@@ -20,7 +20,7 @@ func TestOnlyNATOfAServiceCounts(t *testing.T) {
 	}
 	r.open(t, Config{Services: state.Services})
 	translates := func(rule string) bool {
-		nft(r.server, "table inet nat; delete table inet nat; table inet nat { chain c { type nat hook prerouting priority dstnat; "+rule+"; }; }", "-f", "-")
+		runNft(r.server, "table inet nat; delete table inet nat; table inet nat { chain c { type nat hook prerouting priority dstnat; "+rule+"; }; }", "-f", "-")
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return r.mayTranslateService()

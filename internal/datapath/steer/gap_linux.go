@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 )
 
 // gapTable must keep its name, since a router of another release may have to remove it.
@@ -21,24 +21,24 @@ const gapTable = "carom_gap"
 // A call replaces the last one's hold, and one without interfaces ends it. It also ends after 30 s, in case the router
 // has died.
 func HoldReplies(interfaces []string, services []dpr.Service) error {
-	return withNetlink(func(nft, _ *nlconn.Client) error {
+	return withNftables(func(c *nft.Client) error {
 		if len(interfaces) == 0 {
-			return bothFamilies.removeTable(nft, gapTable)
+			return bothFamilies.removeTable(c, gapTable)
 		}
 		const chain, setLease = "postrouting", "lease"
-		var x transaction
-		t := x.table(bothFamilies, gapTable)
-		t.remove()
-		t.create()
-		id := t.addSet(setLease, nftables.TypeInetProto, unix.NFT_SET_TIMEOUT, durationAttr(unix.NFTA_SET_TIMEOUT, aliveTimeout))
-		t.addElements(setLease, id, [][]byte{element([]byte{unix.IPPROTO_TCP}), element([]byte{unix.IPPROTO_UDP})})
-		t.addHook(chain, unix.NF_INET_POST_ROUTING, math.MaxInt32-2)
-		t.addRule(chain, markIs(Mark), accept)
+		var x nft.Transaction
+		t := bothFamilies.table(&x, gapTable)
+		t.Remove()
+		t.Create()
+		id := t.AddSet(setLease, nftables.TypeInetProto, unix.NFT_SET_TIMEOUT, nft.DurationAttr(unix.NFTA_SET_TIMEOUT, aliveTimeout))
+		t.AddElements(setLease, id, [][]byte{nft.Element([]byte{unix.IPPROTO_TCP}), nft.Element([]byte{unix.IPPROTO_UDP})})
+		t.AddHook(chain, unix.NF_INET_POST_ROUTING, math.MaxInt32-2)
+		t.AddRule(chain, nft.MarkIs(Mark), nft.Accept)
 		for _, name := range interfaces {
 			for _, s := range services {
-				t.addRule(chain, leavesBy(name), protocol(byte(s.Proto)), fromPortOf(s), in(meta(expr.MetaKeyL4PROTO), setLease), drop)
+				t.AddRule(chain, nft.LeavesBy(name), nft.Protocol(byte(s.Proto)), fromPortOf(s), nft.In(nft.Meta(expr.MetaKeyL4PROTO), setLease), nft.Drop)
 			}
 		}
-		return wrapNftError(x.commit(nft))
+		return wrapNftError(x.Commit(c))
 	})
 }

@@ -30,7 +30,7 @@ func TestGuestFQ(t *testing.T) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	queueless, err := clsact.Interfaces(r.route, "noqueue")
+	queueless, err := clsact.Interfaces(r.links.Route, "noqueue")
 	require.NoError(t, err)
 	require.Contains(t, queueless, r.tunIndex)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flow/pending"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/linux/quick"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
@@ -155,7 +156,7 @@ func (q *questioner) bindLog() error {
 		big.AppendUint16([]byte{unix.AF_UNSPEC, unix.NFNETLINK_V0}, gateGroup),
 		nlconn.Attr(logCommand, []byte{logCommandBind}),
 		nlconn.Attr(logMode, big.AppendUint32(nil, copied), []byte{logModeWithData, 0}),
-		uint32Attr(logBatch, 1),
+		nft.Uint32Attr(logBatch, 1),
 	)}
 	err := q.log.Exchange([]nlconn.Message{config}, nlconn.Silent, func(_ int, m nlconn.Message) error { return m.Err() })
 	q.isBound = err == nil
@@ -271,7 +272,7 @@ func (q *questioner) readAnswers(awaited uint16) (found bool) {
 			if err != nil || m.Kind != logPacket {
 				break
 			}
-			asked := q.findQuestion(m.Body[nftHeaderLen:])
+			asked := q.findQuestion(m.Body[nft.HeaderLen:])
 			if asked == nil {
 				continue
 			}

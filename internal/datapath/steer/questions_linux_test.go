@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/internal/flow/pending"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
 
@@ -110,7 +111,7 @@ func TestLateAnswersAreCollected(t *testing.T) {
 	q.isReady = true
 	q.OnAdmission(func(ticket uint16) { admitted = append(admitted, ticket) })
 	answer := func() {
-		m := slices.Concat(make([]byte, unix.NLMSG_HDRLEN+nftHeaderLen), logged(unix.NF_INET_LOCAL_IN, sent))
+		m := slices.Concat(make([]byte, unix.NLMSG_HDRLEN+nft.HeaderLen), logged(unix.NF_INET_LOCAL_IN, sent))
 		native.PutUint32(m, uint32(len(m)))
 		native.PutUint16(m[4:], logPacket)
 		_, err := unix.Write(fds[1], m)

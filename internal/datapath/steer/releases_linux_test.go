@@ -11,21 +11,22 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 )
 
 // The kernel refuses to change the hook or the priority of a chain that another release has left. A new hook needs a new name.
 func TestHooksDoNotChange(t *testing.T) {
-	var want transaction
-	table := want.table(ipv4, "carom")
-	table.addHook("prerouting", unix.NF_INET_PRE_ROUTING, -450)
-	table.addHook("output", unix.NF_INET_LOCAL_OUT, -450)
-	table.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
+	var want nft.Transaction
+	table := ipv4.table(&want, "carom")
+	table.AddHook("prerouting", unix.NF_INET_PRE_ROUTING, -450)
+	table.AddHook("output", unix.NF_INET_LOCAL_OUT, -450)
+	table.AddHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
 
-	var got transaction
+	var got nft.Transaction
 	rules := ruleset{State: defaultState().normalized(), tun: "carom0", maxFlows: defaultMaxFlows}
-	rules.write(got.table(ipv4, tableName))
-	for _, hook := range want.list {
-		require.Contains(t, got.list, hook)
+	rules.write(ipv4.table(&got, tableName))
+	for _, hook := range want.Messages {
+		require.Contains(t, got.Messages, hook)
 	}
 }
 

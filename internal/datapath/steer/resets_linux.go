@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/clsact"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -40,56 +41,56 @@ const (
 
 var netdev = &family{id: unix.NFPROTO_NETDEV}
 
-func packetTypeIs(kind byte) match { return is(meta(expr.MetaKeyPKTTYPE), kind) }
+func packetTypeIs(kind byte) nft.Match { return nft.Is(nft.Meta(expr.MetaKeyPKTTYPE), kind) }
 
-func setPacketType(kind byte) match {
-	return match{
-		&expr.Immediate{Register: register, Data: []byte{kind}},
-		&expr.Meta{Key: expr.MetaKeyPKTTYPE, Register: register, SourceRegister: true},
+func setPacketType(kind byte) nft.Match {
+	return nft.Match{
+		&expr.Immediate{Register: nft.Register, Data: []byte{kind}},
+		&expr.Meta{Key: expr.MetaKeyPKTTYPE, Register: nft.Register, SourceRegister: true},
 	}
 }
 
 // writeSpareTable lets the spare copies reach the hook prerouting. Their MAC address is not lo's, so IP would drop them
 // before that. It takes broadcasts.
-func writeSpareTable(nft *nlconn.Client) error {
-	var x transaction
-	t := x.table(netdev, spareTable)
-	t.create()
-	t.queue(unix.NFT_MSG_DELRULE, 0)
-	t.addHook("ingress", unix.NF_NETDEV_INGRESS, 0, nlconn.String(unix.NFTA_HOOK_DEV, "lo"))
-	t.addRule("ingress", packetTypeIs(unix.PACKET_OTHERHOST), knowsNoConnection, setPacketType(unix.PACKET_BROADCAST))
-	return x.commit(nft)
+func writeSpareTable(c *nft.Client) error {
+	var x nft.Transaction
+	t := netdev.table(&x, spareTable)
+	t.Create()
+	t.Queue(unix.NFT_MSG_DELRULE, 0)
+	t.AddHook("ingress", unix.NF_NETDEV_INGRESS, 0, nlconn.String(unix.NFTA_HOOK_DEV, "lo"))
+	t.AddRule("ingress", packetTypeIs(unix.PACKET_OTHERHOST), knowsNoConnection, setPacketType(unix.PACKET_BROADCAST))
+	return x.Commit(c)
 }
 
 // writeSpareResets delivers the spare copies while no router reads the TUN. A firewall trusts lo, so they must arrive again,
 // as the engine's packets do. Each is sent towards its client, and the filter of the interface turns it round.
 func (r *ruleset) writeSpareResets(t *table) {
-	t.addChain("spare_resets")
-	t.addChain("spare_delivery")
-	t.addRule("prerouting", packetTypeIs(unix.PACKET_BROADCAST), arrivesBy("lo"), knowsNoConnection, goTo("spare_resets"))
-	t.addRule("spare_resets", fresh, drop)
+	t.AddChain("spare_resets")
+	t.AddChain("spare_delivery")
+	t.AddRule("prerouting", packetTypeIs(unix.PACKET_BROADCAST), nft.ArrivesBy("lo"), knowsNoConnection, nft.GoTo("spare_resets"))
+	t.AddRule("spare_resets", fresh, nft.Drop)
 	if r.allPackets { // Only that engine knows its translated flows, so resets wait while it merely stalls.
-		t.addRule("spare_resets", pause)
+		t.AddRule("spare_resets", pause)
 	}
 	if !r.lacksFlows {
-		towardsClient := append(ipHeader(t.src, t.addrLen), &expr.Dup{RegAddr: register})
-		t.addRule("spare_resets", notIn(t.reverseTuple(), setFlows), setPacketType(unix.PACKET_HOST), setMark(markDeliver), towardsClient)
+		towardsClient := append(nft.IPHeader(t.src, t.addrLen), &expr.Dup{RegAddr: nft.Register})
+		t.AddRule("spare_resets", nft.NotIn(t.reverseTuple(), setFlows), setPacketType(unix.PACKET_HOST), nft.SetMark(markDeliver), towardsClient)
 	}
-	t.addRule("spare_resets", drop)
+	t.AddRule("spare_resets", nft.Drop)
 
-	t.addRule("postrouting", markIs(markDeliver), goTo("spare_delivery"))
+	t.AddRule("postrouting", nft.MarkIs(markDeliver), nft.GoTo("spare_delivery"))
 	for _, name := range r.Interfaces {
 		here := slices.DeleteFunc(r.ownAddrs(), func(a netip.Addr) bool { return r.ingressNames[a] != name })
-		t.addRuleFor("spare_delivery", t.dst, here, leavesBy(name), accept)
+		t.addRuleFor("spare_delivery", t.dst, here, nft.LeavesBy(name), nft.Accept)
 	}
-	t.addRule("spare_delivery", drop) // A forged source must not choose the interface.
+	t.AddRule("spare_delivery", nft.Drop) // A forged source must not choose the interface.
 }
 
 // writeResetMarks lets the services' resets leave, if the tables know all flows. Later rules may change the mark.
 func (r *ruleset) writeResetMarks(t *table) {
-	verdict := setMark(Mark)
+	verdict := nft.SetMark(Mark)
 	if r.lacksFlows {
-		verdict = drop
+		verdict = nft.Drop
 	}
 	for _, s := range r.Services {
 		if s.Proto == dpr.TCP {
@@ -102,9 +103,9 @@ func (r *ruleset) writeResetMarks(t *table) {
 func (r *ruleset) writeResetAdmission(t *table) {
 	asks := operationIs(admitReset)
 	if !r.lacksFlows {
-		t.addRule("control", asks, notIn(t.tuple(), setFlows), notIn(t.reverseTuple(), setFlows), drop)
+		t.AddRule("control", asks, nft.NotIn(t.tuple(), setFlows), nft.NotIn(t.reverseTuple(), setFlows), nft.Drop)
 	}
-	t.addRule("control", asks, accept)
+	t.AddRule("control", asks, nft.Accept)
 }
 
 // returnReset gives the kernel a reset that the filter has taken from it, since the engine takes that for a copy. The

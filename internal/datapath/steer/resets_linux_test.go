@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 )
 
 // passes reports whether a packet gets to the other host's stack.
@@ -118,9 +119,9 @@ func TestFirewallJudgesResetsWithoutARouter(t *testing.T) {
 	require.NoError(t, r.Close())
 	const allowed, refused = 30000, 30001
 	r.changeTables(t, func(t *table) {
-		t.create()
-		t.addHook("input", unix.NF_INET_LOCAL_IN, 0)
-		t.addRule("input", arrivesBy("eth0"), isTCP, ports(srcPortOffset, refused, refused), drop)
+		t.Create()
+		t.AddHook("input", unix.NF_INET_LOCAL_IN, 0)
+		t.AddRule("input", nft.ArrivesBy("eth0"), isTCP, nft.Ports(srcPortOffset, refused, refused), nft.Drop)
 	}, "firewall")
 	eth1, err := r.server.Netlink().LinkByName("eth1")
 	require.NoError(t, err)

@@ -5,6 +5,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
 
@@ -13,18 +14,18 @@ const chainLimited = "limited"
 
 // writeSYNLimit adds the rules that bring SYNs to the engine, and leave those above the rate to the kernel.
 func (r *ruleset) writeSYNLimit(t *table) {
-	var limit match
+	var limit nft.Match
 	if r.synRate > 0 {
-		limit = rateLimit(r.synRate, datapath.SYNBurst(r.synRate))
+		limit = nft.RateLimit(r.synRate, datapath.SYNBurst(r.synRate))
 	}
-	t.addChain(chainLimited)
-	t.addRule("own_tcp", isSYN, limit, tryCapture)
-	t.addRule("own_tcp", isSYN, goTo(chainLimited))
-	t.addRule(chainLimited, match{&expr.Counter{}})
-	t.addRule(chainLimited, alive, t.collides(), drop)
+	t.AddChain(chainLimited)
+	t.AddRule("own_tcp", isSYN, limit, tryCapture)
+	t.AddRule("own_tcp", isSYN, nft.GoTo(chainLimited))
+	t.AddRule(chainLimited, nft.Match{&expr.Counter{}})
+	t.AddRule(chainLimited, alive, t.collides(), nft.Drop)
 	for _, s := range r.Services {
 		if r.Treatments[s.Name].MaxConnections > 0 { // The kernel would ignore the limit.
-			t.addRuleFor(chainLimited, t.dst, s.Addrs, toPortOf(s), fresh, drop)
+			t.addRuleFor(chainLimited, t.dst, s.Addrs, toPortOf(s), fresh, nft.Drop)
 		}
 	}
 }
@@ -58,12 +59,12 @@ func (d *Device) readLimitedSYNs() {
 
 // readCounter returns the packets of the counter with which a chain begins. It returns 0 if the table is damaged, which
 // Run repairs and reports.
-func (f *family) readCounter(c *nlconn.Client, chain string) uint64 {
-	rules, err := c.Dump(nlconn.Slow, nftKind(unix.NFT_MSG_GETRULE), f.tableHeader(tableName), nlconn.String(unix.NFTA_RULE_CHAIN, chain))
+func (f *family) readCounter(c *nft.Client, chain string) uint64 {
+	rules, err := c.Rules(f.tableID(tableName), chain)
 	if err != nil || len(rules) == 0 {
 		return 0
 	}
-	counter := nlconn.Find(rules[0][nftHeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
+	counter := nlconn.Find(rules[0][nft.HeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
 	packets := nlconn.Find(counter, unix.NFTA_COUNTER_PACKETS)
 	if len(packets) != 8 {
 		return 0

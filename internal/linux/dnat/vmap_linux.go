@@ -41,7 +41,7 @@ func offsetOf(register uint32) int {
 // followMap visits the chains of those elements of a verdict map that the packet may match. Visiting all would not do:
 // kube-proxy's map leads to each pod, so any port would seem to have a server.
 func (w *walk) followMap(from objectName, l *expr.Lookup, fields []field) {
-	set := w.sets[objectName{from.family, from.table, l.SetName}]
+	set := w.sets[objectName{from.table, l.SetName}]
 	hasBounds := slices.ContainsFunc(set, func(e nftables.SetElement) bool { return e.IntervalEnd })
 	for i, element := range set {
 		first := element.Key
@@ -68,7 +68,7 @@ func (w *walk) followMap(from objectName, l *expr.Lookup, fields []field) {
 			return isPast || bytes.Compare(f.value, first[begin:end]) < 0 || bytes.Compare(f.value, last[begin:end]) > 0
 		}
 		if !slices.ContainsFunc(fields, excludes) {
-			w.visit(objectName{from.family, from.table, chainOf(element.Val)})
+			w.visit(objectName{from.table, chainOf(element.Val)})
 		}
 	}
 }
