@@ -38,7 +38,7 @@ const (
 
 // CarryVia sends the segments with a tuple to a neighbour, for as long as the firewall lets them out. Like the other
 // methods for routes, it makes one system call, and does not wait.
-func (d *Device) CarryVia(t Tuple, neighbour netip.Addr) { d.addRoute(t, carryVia, neighbour) }
+func (c *controlSender) CarryVia(t Tuple, neighbour netip.Addr) { c.addRoute(t, carryVia, neighbour) }
 
 // CarryTo gives the arriving segments with a tuple another destination. It does nothing if Write would deliver them on
 // another interface than the one by which they arrive.
@@ -50,18 +50,18 @@ func (d *Device) CarryTo(t Tuple, own netip.Addr) {
 }
 
 // CarryFrom gives the leaving segments with a tuple another source.
-func (d *Device) CarryFrom(t Tuple, source netip.Addr) { d.addRoute(t, carryFrom, source) }
+func (c *controlSender) CarryFrom(t Tuple, source netip.Addr) { c.addRoute(t, carryFrom, source) }
 
 // Recall takes a tuple's route away, if it has one.
-func (d *Device) Recall(t Tuple) { d.sendOperation(t, recallRoute, 0, digest{}) }
+func (c *controlSender) Recall(t Tuple) { c.sendOperation(t, recallRoute, 0, digest{}) }
 
 // HasCarried reports whether a route of CarryVia or CarryFrom was used within control.CarrierMemory.
-func (d *Device) HasCarried(t Tuple) bool { return !d.sendOperation(t, askCarried, 0, digest{}) }
+func (c *controlSender) HasCarried(t Tuple) bool { return !c.sendOperation(t, askCarried, 0, digest{}) }
 
-func (d *Device) addRoute(t Tuple, operation byte, a netip.Addr) {
+func (c *controlSender) addRoute(t Tuple, operation byte, a netip.Addr) {
 	var b digest
 	copy(b[:], a.Unmap().AsSlice())
-	d.sendOperation(t, operation, 0, b)
+	c.sendOperation(t, operation, 0, b)
 }
 
 // routeKey loads a key of setRoutes. With IPv6 it has only the end of the client's address, which is at an offset. That

@@ -32,5 +32,5 @@ func TestGuestFQ(t *testing.T) {
 	defer r.mu.Unlock()
 	queueless, err := clsact.Interfaces(r.links.Route, "noqueue")
 	require.NoError(t, err)
-	require.Contains(t, queueless, r.tunIndex)
+	require.Contains(t, queueless, r.tunLink.index)
 }

@@ -1,0 +1,107 @@
+package steer
+
+import (
+	"errors"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/linux/nft"
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
+)
+
+// Release closes the sockets, and ends Run. It leaves the TUN to Close, since its name may be a lock.
+// If keep is set, the tables and filters stay for the next
+// router, and the kernel gets no heartbeats from now on. Otherwise they are removed. If Apply was never
+// called, they are another router's and are not touched. Further calls do nothing.
+func (d *Device) Release(keep bool) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.released {
+		return nil
+	}
+	d.released = true
+	d.addrs.Store(nil)
+	for _, f := range families {
+		_ = d.links.RouteDel(d.tunLink.routeOf(f)) // The route may be missing. Without it, no heartbeat counts.
+	}
+	defer d.closeSockets()
+	if !d.started {
+		return nil
+	}
+	if !keep {
+		return removeAll(d.nft, &d.interfaces)
+	}
+	return errors.Join(netdev.removeTable(d.nft, spareTable), d.interfaces.removeResetFilters(), d.endFreshness())
+}
+
+// Pause ends the heartbeats for good, so that the kernel treats packets as it does without a router. Flows can still be
+// added and deleted. Call it before Release, or the packets that come meanwhile are lost.
+func (d *Device) Pause() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.paused.Store(true)
+	if d.started && !d.released {
+		_ = d.endFreshness() // Release does it again, for a heartbeat that was on its way, and reports the error.
+	}
+}
+
+// endFreshness undoes the last heartbeat. The caller holds mu.
+func (d *Device) endFreshness() error {
+	var x nft.Transaction
+	for i, f := range families {
+		if d.ruleCounts[i] > 0 {
+			f.table(&x, tableName).FlushSet(setFresh)
+		}
+	}
+	return wrapNftError(syserr.Ignore(x.Commit(d.nft), unix.ENOENT))
+}
+
+func removeAll(c *nft.Client, interfaces *interfaceSet) error {
+	var x nft.Transaction
+	var errs []error
+	for _, f := range families {
+		state, err := f.inspectTable(c)
+		errs = append(errs, wrapNftError(err))
+		if state != absent {
+			f.table(&x, tableName).Remove()
+		}
+	}
+	return errors.Join(append(errs, wrapNftError(x.Commit(c)), netdev.removeTable(c, spareTable), interfaces.keepOnly(nil, true))...)
+}
+
+// withNftables calls f, unless the kernel has no nftables, and so nothing of a router.
+func withNftables(f func(*nft.Client) error) error {
+	c, err := nft.Open()
+	if err != nil {
+		return syserr.Ignore(err, unix.EPROTONOSUPPORT)
+	}
+	defer c.Close()
+	if _, err := ipv4.inspectTable(c); errors.Is(err, unix.EINVAL) {
+		return nil
+	}
+	return f(c)
+}
+
+// Remove removes the tables and filters that a router has left in the network namespace of the calling thread.
+// No router may be running there.
+func Remove() error {
+	return withNftables(func(c *nft.Client) error {
+		interfaces := &interfaceSet{links: &network.Handle{Route: nlconn.ThreadRoute}}
+		return errors.Join(removeAll(c, interfaces), bothFamilies.removeTable(c, gateTable), bothFamilies.removeTable(c, gapTable))
+	})
+}
+
+// HasOtherVersion reports whether a router has made tables in the calling thread's network namespace that this version
+// cannot read. Apply and Remove delete them, with their flows.
+func HasOtherVersion() (has bool) {
+	_ = withNftables(func(c *nft.Client) error { // A kernel that cannot be asked has none.
+		for _, f := range families {
+			state, _ := f.inspectTable(c)
+			has = has || state == otherVersion
+		}
+		return nil
+	})
+	return has
+}
