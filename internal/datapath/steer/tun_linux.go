@@ -52,12 +52,8 @@ func (t *tunLink) prepare(log *slog.Logger) error {
 	if err := t.links.QdiscReplace(&netlink.GenericQdisc{QdiscAttrs: root, QdiscType: "noqueue"}); err != nil {
 		return err
 	}
-	about := nl.NewIfInfomsg(unix.AF_UNSPEC)
-	about.Index = int32(t.index)
 	const noAddresses = 1 // IN6_ADDR_GEN_MODE_NONE
-	ipv6Settings := nlconn.Nested(unix.AF_INET6, nlconn.Attr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{noAddresses}))
-	err = t.links.Route.Do(unix.RTM_SETLINK, 0, about.Serialize(), nlconn.Nested(unix.IFLA_AF_SPEC, ipv6Settings))
-	if err := syserr.Ignore(err, unix.EAFNOSUPPORT); err != nil {
+	if err := t.links.LinkSetIP6AddrGenMode(link, noAddresses); syserr.Ignore(err, unix.EAFNOSUPPORT) != nil {
 		return err
 	}
 	return t.links.LinkSetUp(link)
