@@ -1,0 +1,148 @@
+/* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
+
+/* egress.h: the program egress, which gives replies their outer tuple, and chooses their way to the client. */
+
+/* Why a reply must pass its entry host. */
+enum relay_reason {
+	RELAY_NONE,
+	RELAY_REQUESTED, /* the entry host has asked for it */
+	RELAY_REFUSED,   /* it refuses a SYN or an unanswered UDP flow, and another host may accept it */
+};
+
+/* wants_this_reply tells whether an entry host has asked for the replies of one flow, and there is a path to it. */
+static __always_inline int wants_this_reply(struct peer *entry_host, enum relay_reason relay)
+{
+	return relay == RELAY_REQUESTED && entry_host->mode != MODE_NONE;
+}
+
+/* route_reply lets a reply leave directly, or sends it through the tunnel to its flow's entry host. The reply
+ * takes the tunnel if the entry host wants all replies back, if it wants those of this flow, or if the reply
+ * refuses a new flow. */
+static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, struct flow_key *outer,
+				       enum relay_reason relay)
+{
+	__u32 *owner = lookup_addr_or_prefix(&peer_frontends, &outer->frontend);
+	__u32 slot = owner ? *owner : 0; /* of the entry host; 0 if the frontend is this host's */
+	struct peer *to = bpf_map_lookup_elem(&peers, &slot);
+	__u32 *wants_all_replies;
+	int by_tunnel;
+
+	/* This host is the entry host, and refuses a SYN. Its own engine may find another host, if it has seen the SYN.
+	 * Otherwise it would only send the reset on, and not know by which interface. */
+	if (!slot && relay == RELAY_REFUSED && p->tcp.rst && heartbeat_fresh(get_router()) &&
+	    bpf_map_lookup_elem(&arrivals, outer) && take_syn_token()) {
+		mark_refusal(skb, p);
+		capture_handshake(skb);
+	}
+	wants_all_replies = bpf_map_lookup_elem(&tunnel_and_back, &slot);
+	if (!slot || !to || !wants_all_replies)
+		return TC_ACT_UNSPEC;
+	by_tunnel = *wants_all_replies || wants_this_reply(to, relay);
+	/* An ICMP error about a SYN would make the client give up. Without the error the client retransmits its SYN,
+	 * and the entry host redispatches it. */
+	if (quotes_syn(skb, p))
+		return TC_ACT_SHOT;
+	if (relay == RELAY_REFUSED && to->mode != MODE_NONE && !to->no_relay) {
+		mark_refusal(skb, p);
+		by_tunnel = 1;
+	}
+	/* Even on an L2 path, the client's packets may have to take the tunnel later. */
+	if (p->tcp.syn)
+		clamp_mss(skb, p, tunnel_mtu(to));
+	if (!by_tunnel)
+		return TC_ACT_UNSPEC;
+	/* The engine handles what is too long for the tunnel. It also gets all fragments, long or short, or later
+	 * ones would overtake the first. */
+	if (p->fragment || wire_length(skb, p) > tunnel_mtu(to))
+		return capture_exception(skb);
+	return send_through_tunnel(skb, p, to, 0);
+}
+
+/* nat_track_reply records a reply in its flow's NAT entry, if there is one, and changes key from the inner
+ * tuple to the outer one. It returns why the entry host must see the reply. */
+static __always_inline enum relay_reason nat_track_reply(struct __sk_buff *skb, struct packet *p, struct flow_key *key)
+{
+	struct nat_summary *sum = get_nat_summary();
+	struct nat_entry *e;
+	enum relay_reason relay;
+	struct addr frontend;
+	__be16 client_port;
+	enum nat_action action = NAT_KEEP;
+
+	if (!sum || !*port_in_use(sum, key->frontend_port))
+		return RELAY_NONE;
+	e = bpf_map_lookup_elem(&nat_entries, key);
+	if (!e)
+		e = nat_add_outgoing(p, sum, key);
+	if (!e)
+		return RELAY_NONE;
+	/* The outer tuple is copied now, since this reply may delete the entry. */
+	frontend = e->frontend;
+	client_port = e->client_port;
+	if (has_own_header(p))
+		sample_server_segment(p, skb->len - ETH_HLEN, e->server_seq, key, e->load_index,
+				      addr_equal(&frontend, &key->frontend) ? 0 : SAMPLE_REDIRECTED);
+	relay = e->flags & NAT_RELAYED ? RELAY_REQUESTED : RELAY_NONE;
+	/* A forged SYN can cause such a reset on the ports of an open connection, which must not move. */
+	if (is_syn_reset(p) && is_evictable(e->flags) && !has_connection(skb, p, key))
+		relay = RELAY_REFUSED;
+	if (refuses_datagram(skb, p) && !(e->flags & NAT_REPLIED))
+		relay = RELAY_REFUSED;
+	if (has_own_header(p))
+		action = nat_track_server(skb, p, sum, e);
+	if (action != NAT_KEEP)
+		nat_apply_action(sum, key, e, action);
+	key->frontend = frontend;
+	key->client_port = client_port;
+	return relay;
+}
+
+/* translate_reply gives a reply its outer tuple, and returns its verdict. */
+VERIFIED_ALONE int translate_reply(struct __sk_buff *skb, struct packet *p)
+{
+	enum relay_reason relay;
+	struct flow_key outer;
+	struct service *s;
+
+	if (!p)
+		return TC_ACT_UNSPEC;
+	/* The client's packets may come through the tunnel, if peers share its frontend. */
+	if (p->tcp.syn && p->tcp.ack) {
+		s = lookup_source_service(p);
+		if (s && s->shared_mtu)
+			clamp_mss(skb, p, s->shared_mtu);
+	}
+
+	/* The key begins as the inner tuple, and stays so if the packet has no NAT entry. Since this is a reply,
+	 * p->flow.client is the server's address, and p->flow.frontend_port is the client's port. */
+	outer = reverse_key(&p->flow);
+	relay = nat_track_reply(skb, p, &outer);
+	if (outer.client_port != p->flow.frontend_port)
+		rewrite_ports(skb, p, outer.frontend_port, outer.client_port);
+	if (!addr_equal(&outer.frontend, &p->flow.client))
+		rewrite_addr(skb, p, SOURCE, &outer.frontend);
+	else if (relay == RELAY_NONE)
+		return TC_ACT_UNSPEC; /* The client has dialled this address, and nobody else needs the reply. */
+	return route_reply(skb, p, &outer, relay);
+}
+
+/* egress gives the replies of this host's servers their outer tuple. */
+SEC("tc")
+int egress(struct __sk_buff *skb)
+{
+	struct packet p = {};
+
+	/* send_to_client has sent this packet, and it has its outer tuple already. */
+	if (skb->mark == MARK_DONE) {
+		skb->mark = 0;
+		return TC_ACT_UNSPEC;
+	}
+	/* A frame of a VLAN has passed the program of the VLAN's interface. */
+	if (has_outer_vlan(skb))
+		return TC_ACT_UNSPEC;
+	if (!parse_packet(skb, &p))
+		return TC_ACT_UNSPEC;
+	if (usurps_tunnel(skb, &p))
+		return drop(STAT_TUNNEL_PORT);
+	return translate_reply(skb, &p);
+}

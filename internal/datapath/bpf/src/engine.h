@@ -1,0 +1,145 @@
+/* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
+
+/* engine.h: the programs that pass packets to the engine, and take them back from it. */
+
+/* The target of all tail calls to engine_prog, which is empty once the router's process has ended. */
+SEC("tc")
+int to_engine(struct __sk_buff *skb)
+{
+	if (!remove_vlan_tag(skb))
+		return TC_ACT_SHOT;
+	return bpf_redirect(tun_ifindex, 0);
+}
+
+/* read_clock writes the programs' clock into a packet. The router's process runs it with BPF_PROG_TEST_RUN, since
+ * its own clock differs if it is in a time namespace. */
+SEC("tc")
+int read_clock(struct __sk_buff *skb)
+{
+	__u64 now = bpf_ktime_get_ns();
+
+	return bpf_skb_store_bytes(skb, ETH_HLEN, &now, sizeof(now), 0);
+}
+
+/* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path
+ * filters see what they expect. */
+static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
+{
+	struct flow_key k = arrival_key(p);
+	struct addr own = p->flow.frontend;
+	struct service *s = lookup_service(p, &own);
+	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k);
+	__u32 ifindex = arrival ? *arrival : 0;
+	/* No peer redirects to an address that is this host's alone. */
+	const int is_from_client = s && !s->shared_mtu;
+
+	if (!s && lookup_counterpart(p, &own))
+		s = lookup_service(p, &own);
+	/* This is the copy that show_first_fragment has made. The stack has had the original. */
+	if (!s && p->fragment == FRAG_FIRST)
+		return TC_ACT_SHOT;
+	/* A packet without a recorded arrival may have come through the tunnel's socket, and takes its service's
+	 * interface. But a client's later fragment may complete a datagram for any port, so that fallback could take it
+	 * past the firewall. */
+	if (s && !ifindex) {
+		const int is_fallback_unsafe = is_from_client && p->fragment == FRAG_LATER;
+
+		if (!is_fallback_unsafe)
+			ifindex = s->ifindex;
+	}
+	if (!s && p->fragment == FRAG_LATER)
+		s = lookup_any_service(p);
+	/* If clients have only one interface, handle_unknown_flow captures only the packets that came by it. */
+	if (s && s->ifindex_has_addr)
+		ifindex = s->ifindex;
+	if (!ifindex)
+		return drop(STAT_NO_INTERFACE);
+	skb->mark = MARK_REINJECTED;
+	return bpf_redirect(ifindex, BPF_F_INGRESS);
+}
+
+/* undo_late_redirect tells whether a SYN from the engine comes too late to be redirected.
+ *
+ * Suppose that the engine hangs with a SYN in its queue. The client retransmits the SYN, and the kernel, which fails
+ * open by then, serves the connection. When the engine wakes, it may choose a peer for the first copy. But the
+ * connection must stay here, so the flow that the engine has installed is deleted. */
+static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct packet *p)
+{
+	struct flow *f;
+
+	if (!is_syn(p) || !is_served_here(skb, p))
+		return 0;
+	f = bpf_map_lookup_elem(&flows, &p->flow);
+	if (!f || !f->peer)
+		return 1;
+	/* The client's ACK, which came just after this SYN, has sent the flow back to a peer that seemed silent. */
+	if (f->state == FLOW_OPEN) {
+		if (f->reset_earlier || f->client_seq != bpf_ntohl(p->tcp.seq))
+			return 0;
+	}
+	if (f->state != FLOW_CLOSING)
+		add_live_flows(f->counter, -1);
+	add_open_flows(f->counter, -1);
+	delete_flow(&p->flow);
+	return 1;
+}
+
+/* is_question tells whether a packet of the engine is a question to the firewall. Its mark follows it, where no other
+ * packet of the engine has any bytes. */
+static __always_inline int is_question(struct __sk_buff *skb, struct packet *p)
+{
+	const __u32 length = received_length(skb, p);
+	__u32 mark = 0;
+
+	if (skb->len != ETH_HLEN + length + sizeof(mark) || load_bytes(skb, length, &mark, sizeof(mark)))
+		return 0;
+	return mark == MARK_QUESTION;
+}
+
+/* ask_firewall makes a question arrive where its flow would if this host served it. */
+static __always_inline int ask_firewall(struct __sk_buff *skb, struct packet *p)
+{
+	struct service *s = lookup_service(p, &p->flow.frontend);
+	const int verdict = reinject(skb, p);
+	struct addr own;
+
+	if (s && s->taken_over && lookup_counterpart(p, &own))
+		rewrite_addr(skb, p, DESTINATION, &own);
+	skb->mark = MARK_QUESTION;
+	/* RPS leaves a packet without a hash on this processor, so the answer is there when the engine's write returns. */
+	bpf_set_hash(skb, 0);
+	return verdict;
+}
+
+/* from_engine handles the packets that the engine writes to the TUN: its own replies, such as ICMP errors
+ * and resets; packets of flows that it has just installed; and packets that stay here. */
+SEC("tc")
+int from_engine(struct __sk_buff *skb)
+{
+	struct packet p = {};
+	__be16 type = skb->protocol;
+	int verdict;
+
+	/* A TUN's packets have no Ethernet header. With one, this is a frame like any other. */
+	if (bpf_skb_change_head(skb, ETH_HLEN, 0))
+		return TC_ACT_SHOT;
+	if (bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0))
+		return TC_ACT_SHOT;
+	if (!parse_packet(skb, &p))
+		return TC_ACT_SHOT;
+
+	if (is_question(skb, &p))
+		return ask_firewall(skb, &p);
+	if (is_probe_syn(&p) || is_probe_reset(&p))
+		return send_probe(skb, &p);
+	/* A packet that comes from a service is a reply. All others are clients' packets. */
+	if (lookup_source_service(&p))
+		return send_to_client(skb, &p);
+	if (!undo_late_redirect(skb, &p)) {
+		verdict = forward_known_flow(skb, &p);
+		if (verdict != VERDICT_UNKNOWN_FLOW && verdict != TC_ACT_UNSPEC)
+			return verdict;
+	}
+	/* No peer has got the packet, so it stays on this host. */
+	return reinject(skb, &p);
+}

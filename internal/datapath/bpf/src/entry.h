@@ -1,0 +1,194 @@
+/* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
+
+/* entry.h: the entry host's side of ingress. It forwards known flows, and captures new ones for the engine. */
+
+/* take_syn_token tells whether one more SYN may go to the engine. All processors share one
+ * bucket, since an interface may have one queue or many. In a flood most SYNs find it
+ * empty, and need no lock. */
+static __always_inline int take_syn_token(void)
+{
+	__u32 key = 0;
+	struct bucket *b = bpf_map_lookup_elem(&syn_bucket, &key);
+	__u64 now = bpf_ktime_get_ns();
+	int taken;
+
+	if (!syn_interval)
+		return 1;
+	if (!b || *(volatile __u64 *)&b->full_at > now + syn_burst)
+		return 0;
+	bpf_spin_lock(&b->lock);
+	taken = b->full_at <= now + syn_burst;
+	if (b->full_at < now)
+		b->full_at = now;
+	if (taken)
+		b->full_at += syn_interval;
+	bpf_spin_unlock(&b->lock);
+	return taken;
+}
+
+/* needs_judgement tells whether a packet may begin a new connection at its flow's peer, on a host with a firewall. Only
+ * the engine can ask that firewall; see dpr/firewall.go. Once no router is awaited, the SYN follows its flow. Otherwise
+ * these ports would stay blocked for good, and to forget the flow would let forged packets end a connection. */
+static __always_inline int needs_judgement(struct packet *p, struct flow *f)
+{
+	struct router *r;
+
+	if (!is_syn(p) || p->quote_off || !f->peer)
+		return 0;
+	if (f->state == FLOW_OPENING && f->client_seq == bpf_ntohl(p->tcp.seq)) /* a retransmission */
+		return 0;
+	r = get_router();
+	return r && r->has_firewall && (heartbeat_fresh(r) || bpf_ktime_get_ns() < r->wait_until);
+}
+
+/* forward_known_flow sends a client's packet to the host that serves its flow. It returns the packet's verdict,
+ * or VERDICT_UNKNOWN_FLOW. */
+static __always_inline int forward_known_flow(struct __sk_buff *skb, struct packet *p)
+{
+	struct flow *f = lookup_flow(&p->flow);
+
+	if (!f)
+		return VERDICT_UNKNOWN_FLOW;
+
+	/* The engine wants to see a few packets of known flows: those with a new QUIC connection ID, and those
+	 * that may make it choose another host, such as a retransmitted SYN. The flow does not depend on that. If
+	 * there is no token or no engine, the packet is forwarded like any other, unless it needs a judgement. */
+	const int is_unjudged = !is_from_engine(skb) && needs_judgement(p, f);
+	const int concerns_engine = is_unjudged || has_new_quic_id(skb, p, f) || may_redispatch(p, f);
+
+	if (concerns_engine && !is_from_engine(skb) && take_syn_token()) {
+		/* The answer to an earlier query must not delete the flow while the engine has the SYN that reopens it. */
+		if (is_unjudged && f->state == FLOW_CLOSING)
+			f->since = now_ticks();
+		record_arrival(skb, p);
+		capture_handshake(skb);
+	}
+	if (is_unjudged)
+		return drop(STAT_HELD);
+	if (!flow_track_client(p, f, now_ticks()))
+		return VERDICT_UNKNOWN_FLOW;
+	if (!is_from_engine(skb))
+		report_syn(p, f->peer, SYN_SAME_PORTS);
+	if (f->peer)
+		return forward_to_peer(skb, p, lookup_by_copy(&peers, &f->peer), f->relayed);
+	return pass(STAT_LOCAL);
+}
+
+/* take_local_quota tells whether the local quota lets a new connection stay here without the engine, and
+ * counts the connection if so. */
+static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet *p, struct service *s)
+{
+	__u32 key = s->counter;
+	struct counter *c = key ? bpf_map_lookup_elem(&counters, &key) : 0;
+
+	if (!c || c->quota_used >= c->quota_limit)
+		return 0;
+	/* The stack would refuse the SYN, and the engine must have seen it to try another host. */
+	if (!has_listener(skb, p, &p->flow))
+		return 0;
+	__sync_fetch_and_add(&c->quota_used, 1);
+	return 1;
+}
+
+/* relieves_engine tells whether the kernel takes a service's new flows, because the engine is overloaded and this
+ * host can serve them. */
+static __always_inline int relieves_engine(struct service *s, struct router *r)
+{
+	return !s->needs_router && r->fail_open_until > r->heartbeat;
+}
+
+/* pass_unplaced returns the verdict for a packet of an unknown flow that this host serves without asking the engine. */
+static __always_inline int pass_unplaced(struct packet *p, enum stat stat, enum syn_reason reason)
+{
+	report_syn(p, 0, reason);
+	return pass(stat);
+}
+
+/* fail_open returns the verdict for a packet that no engine can take. This host serves it, unless it opens a flow that
+ * has to wait for the next router. */
+static __always_inline int fail_open(struct packet *p, struct service *s, struct router *r)
+{
+	struct flow_key inner;
+
+	if (!r || !s->needs_router || bpf_ktime_get_ns() >= r->wait_until)
+		return pass_unplaced(p, STAT_FAIL_OPEN, SYN_FAILED_OPEN);
+	if (is_syn(p))
+		return drop(STAT_HELD);
+	/* A UDP flow with a NAT entry is not new: it has begun while the kernel failed open. */
+	if (p->flow.protocol == IPPROTO_UDP && has_own_header(p) && !nat_lookup(p, &inner))
+		return drop(STAT_HELD);
+	return pass(STAT_FAIL_OPEN);
+}
+
+/* capture_new_flow passes a packet to the engine, which decides about its flow. If the engine is overloaded or
+ * need not be asked, the verdict is to pass, and this host serves the packet. */
+static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet *p, struct service *s,
+					    struct router *r)
+{
+	const int is_whole_syn = p->flow.protocol == IPPROTO_TCP && !p->fragment && !p->quote_off && is_syn(p);
+	const int opens_flow = is_whole_syn || is_whole_datagram(p);
+
+	if (!heartbeat_fresh(r))
+		return fail_open(p, s, r);
+	if (opens_flow && relieves_engine(s, r))
+		return pass_unplaced(p, STAT_FAIL_OPEN, SYN_FAILED_OPEN);
+	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies, but would ignore a limit. */
+	if (is_whole_syn && !take_syn_token())
+		return is_limited(s) ? drop(STAT_LIMITED_SYN) : pass_unplaced(p, STAT_LIMITED_SYN, SYN_FAILED_OPEN);
+	if (is_whole_syn && take_local_quota(skb, p, s))
+		return pass_unplaced(p, STAT_LOCAL, SYN_BY_QUOTA);
+	record_arrival(skb, p);
+	count_stat(is_whole_syn ? STAT_CAPTURED_SYN : STAT_CAPTURED_OTHER);
+	bpf_tail_call(skb, &engine_prog, 0);
+	return fail_open(p, s, r); /* The router's process has just ended. */
+}
+
+/* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. */
+static __always_inline int bypasses_engine(struct __sk_buff *skb, struct packet *p)
+{
+	/* The engine does not know this host's connections. It would take a SYN on the ports of one for a new
+	 * flow, also in a first fragment. */
+	if (is_syn(p))
+		return is_served_here(skb, p);
+	/* ICMP errors, other TCP segments and answers to this host open no flow, so there is nothing to decide. */
+	if (p->quote_off)
+		return 1;
+	if (p->fragment)
+		return 0;
+	return p->flow.protocol == IPPROTO_TCP || expects_answer(lookup_by_copy(&nat_entries, &p->flow));
+}
+
+/* handle_unknown_flow returns the verdict for a packet to a service whose flow is not in the map. */
+static __always_inline int handle_unknown_flow(struct __sk_buff *skb, struct packet *p, struct service *s,
+					       struct router *r)
+{
+	if (must_hold(skb, p, s))
+		return hold_packet(skb, p);
+	if (came_by_other_interface(skb, s))
+		return pass_unplaced(p, STAT_LOCAL, SYN_FAILED_OPEN);
+	if (bypasses_engine(skb, p))
+		return pass_unplaced(p, STAT_LOCAL, SYN_SAME_PORTS);
+	return capture_new_flow(skb, p, s, r);
+}
+
+/* capture_known_fragment passes a fragment of a known flow to the engine, which puts fragments in order. It returns
+ * if there is no engine, also while the last heartbeat is still fresh. The fragment then follows its flow. */
+static __always_inline void capture_known_fragment(struct __sk_buff *skb, struct packet *p, struct service *s,
+						   struct router *r)
+{
+	if (!heartbeat_fresh(r) || !lookup_flow(&p->flow))
+		return;
+	if (came_by_other_interface(skb, s) || bypasses_engine(skb, p))
+		return;
+	record_arrival(skb, p);
+	count_stat(STAT_CAPTURED_OTHER);
+	bpf_tail_call(skb, &engine_prog, 0);
+}
+
+/* show_first_fragment gives the engine a copy of a first fragment that is for no service. The engine may hold
+ * later fragments of that datagram, and then gives them back. */
+static __always_inline void show_first_fragment(struct __sk_buff *skb, struct packet *p, struct router *r)
+{
+	if (lookup_any_service(p) && heartbeat_fresh(r) && remove_vlan_tag(skb))
+		bpf_clone_redirect(skb, tun_ifindex, 0);
+}
