@@ -116,6 +116,8 @@ func (dp *testDatapath) tableFull() bool {
 	return s.Full
 }
 
+func (dp *testDatapath) syncNICs() error { return dp.ifaces.syncNICs(dp.importConnections) }
+
 // The node applies its state twice a second.
 func TestOnlyChangesAreApplied(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer))

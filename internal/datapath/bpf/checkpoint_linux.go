@@ -12,7 +12,6 @@ import (
 
 	"github.com/cilium/ebpf"
 
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
@@ -27,9 +26,6 @@ const (
 	checkpointEntry = 4096
 )
 
-// checkpoints are the last router's, and the one that is pinned now.
-type checkpoints struct{ inherited, pinned []byte }
-
 // HasInheritedFlows implements datapath.Datapath. Whoever has pinned flows has pinned a checkpoint, too.
 func (dp *Datapath) HasInheritedFlows() bool { return dp.InheritedCheckpoint() != nil }
 
@@ -38,49 +34,48 @@ func (dp *Datapath) HasInheritedFlows() bool { return dp.InheritedCheckpoint() !
 func (dp *Datapath) InheritedCheckpoint() []byte {
 	dp.mu.Lock()
 	defer dp.mu.Unlock()
-	return dp.checkpoints.inherited
-}
-
-// restoreCheckpoint reads the checkpoint that an earlier process has left.
-func (dp *Datapath) restoreCheckpoint() error {
 	if dp.progs.pins == nil {
 		return nil
 	}
-	checkpoint, err := readCheckpoint(filepath.Join(dp.progs.pins.dir, pinnedCheckpoint))
-	dp.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
-	// Only the first Apply tells whether the checkpoint is still needed. A start that fails earlier must leave it.
-	dp.state.KeepsCheckpoint = checkpoint != nil
-	return wrap(syserr.Ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
+	return dp.progs.pins.inheritedCheckpoint
 }
 
-// setFirstEndpoints captures the configured services, and the former ones of the inherited checkpoint if there is room.
-func (dp *Datapath) setFirstEndpoints() error {
-	if dp.cfg.WithFormer != nil {
-		all := datapath.State{Services: dp.cfg.WithFormer(dp.checkpoints.inherited)}
-		if dp.progs.checkRoom(&all) == nil {
-			dp.state.Services = all.Services
-		}
+// LeftoverCheckpoint returns what InheritedCheckpoint would, without a Datapath. It uses only cfg's Pin and Node.
+func LeftoverCheckpoint(cfg Config) ([]byte, error) {
+	dir, err := findPinDir(&cfg)
+	if err != nil {
+		return nil, err
 	}
-	return dp.setEndpoints(dp.state.Services, dp.state.Holds)
+	return readCheckpoint(filepath.Join(dir, pinnedCheckpoint))
+}
+
+// inheritCheckpoint reads the checkpoint that an earlier process has left.
+func (p *pins) inheritCheckpoint() ([]byte, error) {
+	if p == nil {
+		return nil, nil
+	}
+	checkpoint, err := readCheckpoint(filepath.Join(p.dir, pinnedCheckpoint))
+	p.inheritedCheckpoint = checkpoint
+	p.currentCheckpoint = checkpoint
+	return checkpoint, wrap(syserr.Ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
 }
 
 // saveCheckpoint replaces the pinned checkpoint, unless it is the same. Whenever the process is killed, the old one
 // or the new one is there, whole.
-func (dp *Datapath) saveCheckpoint(checkpoint []byte) error {
-	pins := dp.progs.pins
-	if pins == nil || bytes.Equal(checkpoint, dp.checkpoints.pinned) {
+func (p *pins) saveCheckpoint(checkpoint []byte) error {
+	if p == nil || bytes.Equal(checkpoint, p.currentCheckpoint) {
 		return nil
 	}
-	next := filepath.Join(pins.dir, nextCheckpoint)
+	next := filepath.Join(p.dir, nextCheckpoint)
 	err := syserr.Ignore(os.Remove(next), fs.ErrNotExist)
 	if err == nil {
 		err = pinCheckpoint(next, checkpoint)
 	}
 	if err == nil {
-		err = os.Rename(next, filepath.Join(pins.dir, pinnedCheckpoint))
+		err = os.Rename(next, filepath.Join(p.dir, pinnedCheckpoint))
 	}
 	if err == nil {
-		dp.checkpoints.pinned = checkpoint
+		p.currentCheckpoint = checkpoint
 	}
 	return wrap(err, "pin the checkpoint for the next router")
 }

@@ -29,7 +29,7 @@ func TestConnectionsOfContainers(t *testing.T) {
 	require.EqualValues(t, 1, r.Sockets("app").Live.Load())
 	sweepMuchLater := func() (entries int32) {
 		now := r.router.ticks()
-		_, sweepErr := r.sweep(r.progs.nat, now, now, now+3600)
+		_, sweepErr := r.sweeper.sweep(now, now, now+3600)
 		require.NoError(t, sweepErr)
 		return r.progs.nat.size()
 	}

@@ -4,8 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"os"
+	"time"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 // A batchReader is the BatchLookup of a map of flows.
@@ -70,4 +75,68 @@ func (c *mapCursor[V]) all(failure *error) iter.Seq2[*datapathFlowKey, *V] {
 			*failure = c.err
 		}
 	}
+}
+
+// flowBatch is how many flows are read from the map at once.
+const flowBatch = 1024*batchsize.Normal + minMapBatch*batchsize.Tiny
+
+// Flows implements control.Offload.
+func (o *offload) Flows() control.FlowCursor {
+	c := o.newCursor()
+	var now uint32 // when the present batch was read
+	return func() (control.OffloadedFlow, bool) {
+		for {
+			key, value, ok := c.next()
+			if !ok {
+				o.logListError(c.err)
+				return control.OffloadedFlow{}, false
+			}
+			// The caller may pause within a batch. That must not make the batch's other flows seem idle.
+			if c.isAtFirstOfBatch() {
+				now = o.clock.ticks()
+			}
+			if f, known := o.decodeFlow(key, value, now); known {
+				return f, true
+			}
+		}
+	}
+}
+
+// logListError is for callers that can only go on with the flows that they have seen. err may be nil.
+func (o *offload) logListError(err error) {
+	if err != nil && !errors.Is(err, os.ErrClosed) && o.logged.IsNew(err.Error(), time.Now()) {
+		o.log.Warn("bpf: some redirected connections are neither listed nor expired for now: the host may lack memory", "err", err)
+	}
+}
+
+// all iterates over the map, as mapCursor.all does.
+func (o *offload) all(failure *error) iter.Seq2[*datapathFlowKey, *datapathFlow] {
+	return o.newCursor().all(failure)
+}
+
+// newCursor returns a cursor at the start of the map. While the flows are few, it has them all already.
+func (o *offload) newCursor() *mapCursor[datapathFlow] {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if o.slots == nil {
+		return &mapCursor[datapathFlow]{isLastBatch: true}
+	}
+	if keys, values, isAll := o.flows.lookUpAll(); isAll {
+		return &mapCursor[datapathFlow]{keys: keys, values: values, filled: len(keys), isLastBatch: true}
+	}
+	return newMapCursor(o.readBatch)
+}
+
+// readBatch reads the next flows.
+func (o *offload) readBatch(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if o.slots == nil {
+		return 0, os.ErrClosed
+	}
+	n, err = o.flows.entries.BatchLookup(cursor, keys, values, nil)
+	for i := range n {
+		o.flows.addHint(&keys[i])
+	}
+	return n, err
 }

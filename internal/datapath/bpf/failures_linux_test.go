@@ -26,13 +26,7 @@ func TestFailuresBeforeThePrograms(t *testing.T) {
 	r := newSerialRig(t)
 	for in := range lab.Injections(t) {
 		n := newUnopened(t, r.host, r.config)
-		r.requireReported(in, func() error {
-			err := n.findInterfaces()
-			if err == nil {
-				err = n.bringUpTUN()
-			}
-			return errors.Join(err, n.Close())
-		})
+		r.requireReported(in, func() error { return errors.Join(n.openInterfaces(), n.Close()) })
 	}
 }
 
@@ -43,7 +37,7 @@ func TestFailuresOfStart(t *testing.T) {
 	require.NoError(t, err)
 	for in := range lab.Injections(t) {
 		n := newUnopened(t, r.host, cfg)
-		require.NoError(t, r.host.Do(n.findInterfaces))
+		require.NoError(t, r.host.Do(n.openInterfaces))
 		require.NoError(t, r.host.Do(n.openGate))
 		r.requireReported(in, func() error {
 			if err := n.loadPrograms(); err != nil {
@@ -127,11 +121,11 @@ func TestFailuresOfRepair(t *testing.T) {
 		require.True(t, r.has("filter eth0"), "it is not taken to be gone")
 	}
 	for in := range lab.Injections(t) {
-		require.NoError(t, r.nics[0].release())
+		require.NoError(t, r.ifaces.nics[0].release())
 		r.requireReported(in, r.syncNICs)
 		isAttached := in.Err() == nil || strings.Contains(in.Site, "holdReplies")
 		require.Equal(t, isAttached, r.has("qdisc eth0"), in.Site)
-		require.Equal(t, isAttached, r.nics[0].link != nil, "it will be tried again")
+		require.Equal(t, isAttached, r.ifaces.nics[0].link != nil, "it will be tried again")
 	}
 }
 
@@ -151,7 +145,7 @@ func TestFailuresOfRestore(t *testing.T) {
 		d.peerMaps = newPeerMaps()
 		require.NoError(t, r.holdFor(addrs(r.host), 0))
 		_ = d.flows.remove(new(keyOf(r.flow(1, tunnelPeer)))) // the last round may not have added it
-		r.requireReported(in, r.restorePinned)
+		r.requireReported(in, r.newRestorer().restorePinned)
 	}
 }
 

@@ -120,7 +120,7 @@ func TestDeletedQdiscComesBackLater(t *testing.T) {
 	require.False(t, r.has("qdisc eth0"))
 	require.Contains(t, r.blockedBy(), "has deleted the clsact qdisc of eth0")
 
-	for _, c := range r.nics {
+	for _, c := range r.ifaces.nics {
 		if !c.lostAt.IsZero() {
 			c.lostAt = c.lostAt.Add(-datapath.YieldTime)
 		}
@@ -145,7 +145,7 @@ func TestIngressQdiscTakesThePlace(t *testing.T) {
 	require.NoError(t, r.syncNICs(), "the router says it once")
 	require.Empty(t, r.blockedBy())
 	replace(ingressQdiscOf(egressOnly), clsactOf(egressOnly))
-	require.NoError(t, r.addEgressNICs())
+	require.NoError(t, r.ifaces.addEgressNICs())
 	require.Len(t, r.ownFilters("eth2"), 1)
 
 	forClients := r.linkNamed("eth0")

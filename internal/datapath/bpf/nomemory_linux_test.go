@@ -22,7 +22,7 @@ func (k *runner) withFailingHelpers(t *testing.T, helpers ...asm.BuiltinFunc) (p
 	spec, err := loadDatapath()
 	require.NoError(t, err)
 	set := settings{synRate: -1, node: k.cfg.Node, maxFlows: fewFlows}
-	require.NoError(t, k.fitMaps(&set))
+	require.NoError(t, set.fitMaps(k.state.Services, k.cfg.Log))
 	require.NoError(t, set.apply(spec))
 	for _, p := range spec.Programs {
 		for i, in := range p.Instructions {

@@ -252,7 +252,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	r := newSerialRig(t)
 	r.config.Pin, r.config.keepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
-	peerFrontend, eth0 := peerAddrs(tunnelPeer), r.nics[0].link
+	peerFrontend, eth0 := peerAddrs(tunnelPeer), r.ifaces.nics[0].link
 	require.NoError(t, r.setServices(servicesAt(r.host, peerFrontend)))
 	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, tunnelPeer)))
 
@@ -304,7 +304,7 @@ func TestRoutersInSuccession(t *testing.T) {
 	links := map[link.ID]bool{}
 	for range 3 {
 		r.start(testPeer(l2Peer))
-		l, err := link.LoadPinnedLink(filepath.Join(r.progs.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.nics[0].link.Attrs().Index)), nil)
+		l, err := link.LoadPinnedLink(filepath.Join(r.progs.pins.dir, attachmentName(ebpf.AttachTCXIngress, r.ifaces.nics[0].link.Attrs().Index)), nil)
 		require.NoError(t, err)
 		info, err := l.Info()
 		require.NoError(t, errors.Join(err, l.Close()))

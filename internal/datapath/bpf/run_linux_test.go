@@ -24,7 +24,7 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 	defer cancel()
 	r.config.Log = slog.New(slog.NewTextHandler(writeFunc(func(b []byte) { r.log.Write(b); cancel() }), nil))
 	r.start()
-	r.nics = append(r.nics, &nic{name: "vpn0"})
+	r.ifaces.nics = append(r.ifaces.nics, &nic{name: "vpn0"})
 	openTUN(t, r.host, "vpn0")
 	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
 	require.NoError(t, r.host.Netlink().AddrAdd(lo, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("192.0.2.99"))}))
@@ -35,7 +35,7 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 func TestRunEndsAfterClose(t *testing.T) {
 	r := newRig(t)
 	n := newUnopened(t, r.host, r.config)
-	require.NoError(t, errors.Join(r.host.Do(n.findInterfaces), n.Close()))
+	require.NoError(t, errors.Join(r.host.Do(n.openInterfaces), n.Close()))
 	synctest.Test(t, func(t *testing.T) {
 		n.cfg.SkipsFirewall = true // Such a gate has no sockets, which would stop the bubble's clock.
 		require.NoError(t, n.openGate())
