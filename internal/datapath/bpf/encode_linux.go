@@ -57,19 +57,19 @@ func encodeCookie(cookie uint64) uint64 {
 	return binary.NativeEndian.Uint64(binary.BigEndian.AppendUint64(nil, cookie))
 }
 
-func keyOf(f *control.OffloadedFlow) datapathFlowKey {
+func encodeKey(proto dpr.Proto, k dpr.FlowKey) datapathFlowKey {
 	return datapathFlowKey{
-		Client:       encodeAddr(f.Client.Addr()),
-		Frontend:     encodeAddr(f.Frontend.Addr()),
-		ClientPort:   htons(f.Client.Port()),
-		FrontendPort: htons(f.Frontend.Port()),
-		Protocol:     uint8(f.Proto),
+		Client:       encodeAddr(k.Client.Addr()),
+		Frontend:     encodeAddr(k.Frontend.Addr()),
+		ClientPort:   htons(k.Client.Port()),
+		FrontendPort: htons(k.Frontend.Port()),
+		Protocol:     uint8(proto),
 	}
 }
 
-func tcpKey(k dpr.FlowKey) datapathFlowKey {
-	return keyOf(&control.OffloadedFlow{Proto: dpr.TCP, FlowKey: k})
-}
+func keyOf(f *control.OffloadedFlow) datapathFlowKey { return encodeKey(f.Proto, f.FlowKey) }
+
+func tcpKey(k dpr.FlowKey) datapathFlowKey { return encodeKey(dpr.TCP, k) }
 
 func (k *datapathFlowKey) decode() dpr.FlowKey {
 	return dpr.FlowKey{Client: k.Client.withPort(k.ClientPort), Frontend: k.Frontend.withPort(k.FrontendPort)}

@@ -86,13 +86,9 @@ func (o *offload) TakeSYNs(yield func(*control.OffloadedSYN)) (lost uint64) {
 
 // takeLost returns how many reports have found no room since the last call.
 func (r *synReports) takeLost() uint64 {
-	var byProcessor []uint64
-	if r.lost.Lookup(uint32(0), &byProcessor) != nil {
+	sum, err := sumProcessors(r.lost, 0)
+	if err != nil {
 		return 0 // the next call counts them
-	}
-	var sum uint64
-	for _, n := range byProcessor {
-		sum += n
 	}
 	lost := sum - r.lostBefore
 	r.lostBefore = sum

@@ -206,11 +206,9 @@ func (dp *Datapath) setAge(age time.Duration) {
 func (k *runner) counts(t testing.TB) (all [len(statNames)]uint64) {
 	t.Helper()
 	for i := range all {
-		var perCPU []uint64
-		require.NoError(t, k.progs.objects.Stats.Lookup(uint32(i), &perCPU))
-		for _, n := range perCPU {
-			all[i] += n
-		}
+		sum, err := sumProcessors(k.progs.objects.Stats, i)
+		require.NoError(t, err)
+		all[i] = sum
 	}
 	return all
 }
