@@ -53,8 +53,7 @@ func (e *fakeEngine) awaitStats(t *testing.T, what string, so func(datapath.Stat
 
 func TestLocalConnectionStaysInKernel(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.client, to)
 		echo(t, c, 1<<20)
 		finish(t, c)
@@ -88,8 +87,7 @@ func TestSYNReturnsToItsInterface(t *testing.T) {
 			}})
 			return conn.Flush()
 		}))
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		echo(t, dial(t, w.client, to), 1000)
 		e.requireOnlySYN(t)
 	})
@@ -102,8 +100,7 @@ func TestLocalQuota(t *testing.T) {
 		other := services(w.a)[0]
 		other.Name, other.Addrs = "other", []netip.Addr{netip.MustParseAddr("192.0.2.77")}
 		require.NoError(t, e.dp.setServices(append(services(w.a), other)))
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		e.dp.flows.Counters("", "other").QuotaLimit.Store(100)
 		count := e.dp.flows.Counters("", services(w.a)[0].Name)
 		count.QuotaLimit.Store(2)
@@ -118,8 +115,7 @@ func TestLocalQuota(t *testing.T) {
 
 func TestOwnConnectionIsNotCaptured(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.a, to)
 		echo(t, c, 1000)
 		require.Empty(t, e.take())
@@ -128,8 +124,7 @@ func TestOwnConnectionIsNotCaptured(t *testing.T) {
 
 func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.client, to)
 		echo(t, c, 1000)
 		e.requireOnlySYN(t)
@@ -150,8 +145,7 @@ func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 // The engine does not know this host's connections, and would give their ports to a peer.
 func TestSYNInFragmentsDoesNotMoveLocalConnection(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.client, to)
 		echo(t, c, 1000)
 		e.requireOnlySYN(t)
@@ -169,8 +163,7 @@ func TestSYNInFragmentsDoesNotMoveLocalConnection(t *testing.T) {
 func TestSYNCookiesReachTheListener(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		require.NoError(t, w.a.SetSysctl("net.ipv4.tcp_syncookies", "2")) // always
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.client, to)
 		echo(t, c, 100_000)
 		finish(t, c)
@@ -208,7 +201,7 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 
 func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
+		serveEchoAt(t, w.a, a)
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
 		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.Local == 1 })
 		echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1)
@@ -218,8 +211,7 @@ func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 
 func TestStaleHeartbeatFailsOpen(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		for _, c := range []struct {
 			age  time.Duration
 			want []string
@@ -293,8 +285,7 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 
 func TestErrorsAreNotCaptured(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		to := netip.AddrPortFrom(a, port)
-		serveEcho(t, w.a, to.String())
+		to := serveEchoAt(t, w.a, a)
 		c := dial(t, w.client, to)
 		echo(t, c, 1)
 		e.take()
@@ -375,7 +366,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
 			e.dp.Heartbeat()
 			a, client := addrs(w.a)[i], addrs(w.client)[i]
-			serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
+			serveEchoAt(t, w.a, a)
 			got, took := sendSYNBurst(t, w, e, a, client, syns)
 			require.Positive(t, got.LimitedSYN)
 			require.LessOrEqual(t, float64(got.CapturedSYN), float64(1+datapath.SYNBurst(rate))+rate*took.Seconds())
@@ -398,7 +389,7 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
 	e.dp.Heartbeat()
-	serveEcho(t, w.a, netip.AddrPortFrom(w.a.Addr4(), port).String())
+	serveEchoAt(t, w.a, w.a.Addr4())
 	got, _ := sendSYNBurst(t, w, e, w.a.Addr4(), w.client.Addr4(), 300)
 	require.Zero(t, got.LimitedSYN)
 	require.Equal(t, uint64(300), got.CapturedSYN)

@@ -130,8 +130,7 @@ func TestFailuresOfRepair(t *testing.T) {
 }
 
 func TestFailuresOfRestore(t *testing.T) {
-	r := newSerialRig(t)
-	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
+	r := newSerialRig(t).keepPins()
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	require.True(t, r.installs(r.flow(1, tunnelPeer)))
 	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.TunnelAndBack.Put(uint32(1), uint32(1))))

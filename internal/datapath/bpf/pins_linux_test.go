@@ -239,8 +239,8 @@ func TestPinCannotBeUsed(t *testing.T) {
 
 // A router that removes the filters of a stranger keeps its own.
 func TestAnotherOwnerOfFilters(t *testing.T) {
-	r := newRig(t)
-	r.config.Pin, r.config.keepPinned, r.config.noTCX = lab.PinDir(t), true, true
+	r := newRig(t).keepPins()
+	r.config.noTCX = true
 	before := listNetwork(t, r.start().host)
 	r.config.Node = netip.AddrPortFrom(r.host.Addr6(), 6080)
 	requireSame(t, before, listNetwork(t, r.start().host))
@@ -299,8 +299,7 @@ func TestInheritedSessionsAreKnownAtOnce(t *testing.T) {
 // Each router pins its own maps. It keeps the links, so that no packet passes unseen.
 func TestRoutersInSuccession(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")
-	r := newRig(t)
-	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
+	r := newRig(t).keepPins()
 	links := map[link.ID]bool{}
 	for range 3 {
 		r.start(testPeer(l2Peer))

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // pinnedStructs are the structures that a router reads from the maps of the last one.
@@ -27,18 +26,11 @@ var (
 	enumerator = regexp.MustCompile(`(?m)^\t([A-Z][^,]*),`)
 )
 
-func startPinnedRig(t *testing.T) *rig {
-	r := newRig(t)
-	r.config.Pin = lab.PinDir(t)
-	r.config.keepPinned = true
-	return r.start(testPeer(l2Peer))
-}
-
 // A router of another release finds the maps and their fields by name, and copies a field only if its size is the same.
 // So testdata/pinned.txt may get lines, but must not lose any that a release reads. A new number goes to the end
 // of its enum.
 func TestPinsDoNotChange(t *testing.T) {
-	r := startPinnedRig(t)
+	r := newRig(t).keepPins().start(testPeer(l2Peer))
 	dir := filepath.Join(r.progs.pins.dir, "maps")
 	var got strings.Builder
 	entries, err := os.ReadDir(dir)
@@ -77,7 +69,7 @@ func TestPinsDoNotChange(t *testing.T) {
 func TestRouterStartsAlthoughAStructureIsMissing(t *testing.T) {
 	for name, wantFlows := range map[string]int64{"nothing": 1, "tunnel_source": 1, "flow": 0} {
 		t.Run(name, func(t *testing.T) {
-			r := startPinnedRig(t)
+			r := newRig(t).keepPins().start(testPeer(l2Peer))
 			require.True(t, r.installs(r.flow(1, l2Peer)))
 			m, err := ebpf.LoadPinnedMap(filepath.Join(r.progs.pins.dir, pinnedMaps, pinnedTypes), nil)
 			require.NoError(t, err)

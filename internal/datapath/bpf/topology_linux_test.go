@@ -289,6 +289,14 @@ func serveEcho(t *testing.T, h *lab.Host, address string) {
 	})
 }
 
+// serveEchoAt is serveEcho for the port of the tests' TCP service. It returns where it listens.
+func serveEchoAt(t *testing.T, h *lab.Host, a netip.Addr) netip.AddrPort {
+	t.Helper()
+	at := netip.AddrPortFrom(a, port)
+	serveEcho(t, h, at.String())
+	return at
+}
+
 func dial(t *testing.T, h *lab.Host, to netip.AddrPort) *net.TCPConn {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
