@@ -142,13 +142,12 @@ func (c *Cluster) startRole(program string, h *lab.Host, r Role) (*Child, error)
 }
 
 // SpawnCommand starts another program as a child, and does not wait for it. It sets the command's Stdout.
-func (c *Cluster) SpawnCommand(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
+func (c *Cluster) SpawnCommand(h *lab.Host, cmd *exec.Cmd) (*Child, error) {
 	if err := c.ctx.Err(); err != nil {
 		return nil, err
 	}
-	child := &Child{host: h}
-	cmd.Stdout = &child.inbox
-	if child.Process, err = h.Spawn(cmd); err != nil {
+	child, err := spawn(h, cmd)
+	if err != nil {
 		return nil, err
 	}
 	c.children = append(c.children, child)

@@ -3,5 +3,6 @@
 // afterwards.
 //
 // A child is either another program, or this one in a [Role]. A program that uses roles calls [Main] first.
+// A test that builds its own lab starts single children with [SpawnForTest].
 // The package works on Linux only.
 package launch

@@ -16,7 +16,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	Main(new(testRole))
+	Main(new(testRole), new(countingRole))
 	m.Run()
 }
 
@@ -38,6 +38,19 @@ func (r *testRole) Run(ctx context.Context) error {
 	if r.FailLater {
 		return errors.New("cannot stop")
 	}
+	return nil
+}
+
+// A countingRole answers each question with its number.
+type countingRole struct{ answers int }
+
+func (r *countingRole) Run(ctx context.Context) error {
+	Answer(func() int {
+		r.answers++
+		return r.answers
+	})
+	Ready()
+	<-ctx.Done()
 	return nil
 }
 
@@ -89,4 +102,18 @@ func TestCloseReportsAndCleansUp(t *testing.T) {
 	left, err := os.ReadDir(os.TempDir())
 	require.NoError(t, err)
 	require.Empty(t, left)
+}
+
+func TestSingleChildren(t *testing.T) {
+	h := newCluster(t).Hosts[0]
+	require.ErrorContains(t, SpawnForTest(t, h, &testRole{Fail: true}, nil).AwaitReady(), "cannot start")
+	child := SpawnForTest(t, h, new(countingRole), nil)
+	require.NoError(t, child.AwaitReady())
+	var got int
+	for want := 1; want <= 3; want++ {
+		require.NoError(t, child.Ask(&got))
+		require.Equal(t, want, got)
+	}
+	child.Kill()
+	require.Error(t, child.Ask(&got))
 }

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -101,6 +102,17 @@ func ReportEvery[T any](ctx context.Context, interval time.Duration, value func(
 	}
 }
 
+// Answer reports a value whenever the parent calls [Child.Ask]. It returns at once, and must be called before [Ready].
+func Answer[T any](value func() T) {
+	questions := make(chan os.Signal, 1)
+	signal.Notify(questions, syscall.SIGUSR1)
+	go func() {
+		for range questions {
+			Report(value())
+		}
+	}()
+}
+
 // roleCommand returns the command that runs a program in a role.
 func roleCommand(program string, r Role) (*exec.Cmd, error) {
 	spec, err := json.Marshal(map[string]Role{roleName(r): r})
@@ -113,11 +125,71 @@ func roleCommand(program string, r Role) (*exec.Cmd, error) {
 	return cmd, nil
 }
 
-// A Child is a process of a cluster.
+// A Child is a process in a host, which may send messages to this one.
 type Child struct {
 	*lab.Process
-	host  *lab.Host
-	inbox inbox
+	host   *lab.Host
+	inbox  inbox
+	asking sync.Mutex // held until a question is answered, since two signals may arrive as one
+}
+
+func spawn(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
+	child := &Child{host: h}
+	child.inbox.ready = make(chan struct{})
+	child.inbox.reported = make(chan struct{}, 1)
+	cmd.Stdout = &child.inbox
+	child.Process, err = h.Spawn(cmd)
+	return child, err
+}
+
+// SpawnForTest starts a child with a role in a host of any lab, and does not wait for it. The child is killed when the test
+// ends. If adjust is not nil, it may change the command first, except for its Stdout.
+func SpawnForTest(t lab.TB, h *lab.Host, r Role, adjust func(*exec.Cmd)) *Child {
+	t.Helper()
+	cmd, err := roleCommand(self, r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if adjust != nil {
+		adjust(cmd)
+	}
+	child, err := spawn(h, cmd)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(child.Kill)
+	return child
+}
+
+// AwaitReady waits until the child has called [Ready]. It returns an error if the child ends without that.
+func (c *Child) AwaitReady() error {
+	select {
+	case <-c.inbox.ready:
+	case <-c.Ended():
+	}
+	if !c.inbox.isReady() {
+		return errors.Join(errors.New("the child has ended before it was ready"), c.Wait())
+	}
+	return nil
+}
+
+// Ask waits for a fresh value from a child that reports only by [Answer], and decodes it. It returns an error if the
+// child ends first.
+func (c *Child) Ask(value any) error {
+	c.asking.Lock()
+	defer c.asking.Unlock()
+	if err := c.Signal(syscall.SIGUSR1); err != nil {
+		return err
+	}
+	select {
+	case <-c.inbox.reported:
+	case <-c.Ended():
+		return errors.Join(errors.New("the child has ended without an answer"), c.Wait())
+	}
+	if !c.LastReport(value) {
+		return fmt.Errorf("the child's answer is no %T", value)
+	}
+	return nil
 }
 
 // PID returns the child's process ID.
@@ -132,9 +204,11 @@ func (c *Child) LastReport(value any) bool {
 
 // An inbox is a child's standard output. It keeps what the messages there say.
 type inbox struct {
+	ready    chan struct{} // closed when the child is ready
+	reported chan struct{} // has a token after a report, until Ask takes it
+
 	mu      sync.Mutex
 	partial []byte // of the next line
-	ready   bool
 	report  json.RawMessage
 }
 
@@ -149,16 +223,25 @@ func (in *inbox) Write(b []byte) (int, error) {
 		var m message[json.RawMessage]
 		_ = json.Unmarshal(in.partial, &m) // other lines are ignored
 		in.partial = in.partial[:0]
-		in.ready = in.ready || m.Ready
+		if m.Ready && !in.isReady() {
+			close(in.ready)
+		}
 		if m.Report != nil {
 			in.report = m.Report
+			select {
+			case in.reported <- struct{}{}:
+			default:
+			}
 		}
 	}
 	return len(b), nil
 }
 
 func (in *inbox) isReady() bool {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	return in.ready
+	select {
+	case <-in.ready:
+		return true
+	default:
+		return false
+	}
 }
