@@ -1,11 +1,9 @@
 package field
 
 import (
-	"encoding/json"
+	"context"
 	"errors"
-	"log"
 	"os"
-	"os/exec"
 	"os/signal"
 	"strings"
 	"syscall"
@@ -18,11 +16,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
-
-// droppingVariable makes this test binary call runDroppingProgram. Its value is a droppingProgram in JSON.
-const droppingVariable = "CAROM_TEST_DROPPING"
 
 const nobody = 65534
 
@@ -35,12 +31,8 @@ type droppingProgram struct {
 	Root     string // if not empty, the program only makes this folder its root
 }
 
-// runDroppingProgram runs until the process is killed.
-func runDroppingProgram(settings string) {
-	var p droppingProgram
-	if err := json.Unmarshal([]byte(settings), &p); err != nil {
-		log.Fatal(err)
-	}
+// Run runs until the process is killed.
+func (p *droppingProgram) Run(context.Context) error {
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGUSR1)
 	_, err := node.Start(node.Config{
@@ -54,11 +46,12 @@ func runDroppingProgram(settings string) {
 		RequireRouter: true,
 	})
 	if err != nil {
-		log.Fatal(err)
+		return err
 	}
-	for range signals {
+	for {
+		<-signals
 		if err := p.drop(); err != nil {
-			log.Fatal(err)
+			return err
 		}
 	}
 }
@@ -124,7 +117,7 @@ func TestProgramDropsPrivileges(t *testing.T) {
 			if tt.changesRoot {
 				p.Root = t.TempDir()
 			}
-			h2.router = &router{h2.SpawnForTest(t, p.command(t))}
+			h2.router = &router{launch.SpawnForTest(t, h2.Host, &p, nil).Process}
 			h1.awaitLine("status", "h1, this host, may be switched off")
 			require.NotContains(t, h1.mustCarom("doctor"), "privileges")
 
@@ -157,12 +150,4 @@ func TestProgramDropsPrivileges(t *testing.T) {
 			}
 		})
 	}
-}
-
-func (p *droppingProgram) command(t *testing.T) *exec.Cmd {
-	settings, err := json.Marshal(p)
-	require.NoError(t, err)
-	cmd := exec.Command("/proc/self/exe")
-	cmd.Env = append(os.Environ(), droppingVariable+"="+string(settings))
-	return cmd
 }

@@ -2,7 +2,6 @@ package realnet
 
 import (
 	"errors"
-	"os"
 	"testing"
 	"time"
 
@@ -10,13 +9,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // withChild makes a cluster of two in which a's node, a process of its own, sends
 // all connections to b. Both servers are in this process and outlive a's node.
-func withChild(t *testing.T) (w *world, a, b *host, process *os.Process) {
+func withChild(t *testing.T) (w *world, a, b *host, process *launch.Child) {
 	t.Helper()
 	w = newWorld(t, false, "a", "b")
 	a, b = w.hosts["a"], w.hosts["b"]
@@ -27,12 +27,11 @@ func withChild(t *testing.T) (w *world, a, b *host, process *os.Process) {
 	return w, a, b, process
 }
 
-// kill ends a process with SIGKILL.
-func kill(t *testing.T, p *os.Process) {
+// kill ends a child with SIGKILL. The child must still run.
+func kill(t *testing.T, child *launch.Child) {
 	t.Helper()
-	require.NoError(t, p.Kill())
-	_, err := p.Wait()
-	require.NoError(t, err)
+	require.NoError(t, child.Signal(unix.SIGKILL))
+	<-child.Ended()
 }
 
 // A host whose router was killed serves at once, resets what was redirected through

@@ -3,7 +3,9 @@ package realnet
 import (
 	"log/slog"
 	"net/netip"
+	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -13,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // An invalid configuration gets an error that names the field and the fix, and leaves the host
@@ -105,19 +108,25 @@ func TestOpenWithoutCapabilities(t *testing.T) {
 	// An ordinary user may not write settings, nor, on some systems, open /dev/net/tun.
 	const files = unix.CAP_DAC_OVERRIDE
 	for _, c := range []struct {
-		name  string
-		caps  []uintptr
-		words []string
+		name    string
+		caps    []uintptr
+		failure string // empty if the node starts
 	}{
-		{"none", nil, []string{"lacks CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON: "}},
-		{"no CAP_NET_RAW", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_BPF, unix.CAP_PERFMON}, []string{"CAP_NET_RAW"}},
-		{"enough", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_NET_RAW, unix.CAP_BPF, unix.CAP_PERFMON}, []string{ready}},
+		{"none", nil, "lacks CAP_NET_ADMIN, CAP_NET_RAW, CAP_BPF, CAP_PERFMON: "},
+		{"no CAP_NET_RAW", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_BPF, unix.CAP_PERFMON}, "CAP_NET_RAW"},
+		{"enough", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_NET_RAW, unix.CAP_BPF, unix.CAP_PERFMON}, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			output := a.unprivileged(t, c.caps)
-			t.Log(output)
-			for _, word := range c.words {
-				require.Contains(t, output, word)
+			const nobody = 65534
+			r := a.role("")
+			child := launch.SpawnForTest(t, a.Host, &r, func(cmd *exec.Cmd) {
+				cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}, AmbientCaps: c.caps}
+			})
+			if err := child.AwaitReady(); c.failure != "" {
+				require.ErrorContains(t, err, c.failure)
+			} else {
+				require.NoError(t, err)
+				require.NoError(t, child.Stop(unix.SIGTERM, limit))
 			}
 			requireSame(t, before, dump(t, a.Host))
 		})
