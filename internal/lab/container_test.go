@@ -3,6 +3,7 @@
 package lab
 
 import (
+	"net"
 	"net/netip"
 	"testing"
 	"time"
@@ -30,15 +31,7 @@ func serveClientAddress(t *testing.T, h *Host, address string) {
 	conn, err := h.ListenPacket("udp", address)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	go func() {
-		for {
-			_, from, err := conn.ReadFrom(make([]byte, 1))
-			if err != nil {
-				return
-			}
-			_, _ = conn.WriteTo([]byte(from.String()), from)
-		}
-	}()
+	go ServeDatagrams(conn, func(_ []byte, from net.Addr) []byte { return []byte(from.String()) })
 }
 
 // clientAddresses dials a server of serveClientAddress and returns the client's own address and the one

@@ -3,12 +3,12 @@
 package lab
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
 	"net/netip"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -21,24 +21,19 @@ const strayPort = 1023
 // AwaitReset sends a byte on a TCP connection that only this host knows, and returns nil when it is reset. The
 // kernel retransmits the byte, so an error means that it was dropped until the timeout.
 func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
+	return h.AwaitResetFrom(strayPort, to, timeout)
+}
+
+// AwaitResetFrom is [Host.AwaitReset] from a given port, which other sockets of the host may have too.
+func (h *Host) AwaitResetFrom(port int, to netip.AddrPort, timeout time.Duration) error {
 	// In repair mode a socket connects without a handshake.
-	dialer := net.Dialer{
-		LocalAddr: &net.TCPAddr{Port: strayPort},
-		Control:   func(_, _ string, c syscall.RawConn) error { return setRepair(c, unix.TCP_REPAIR_ON) },
-	}
-	var c net.Conn
-	err := h.Do(func() (err error) {
-		c, err = dialer.Dial("tcp", to.String())
-		return err
-	})
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{Port: port}, Control: EnableOption(unix.IPPROTO_TCP, unix.TCP_REPAIR)}
+	c, err := h.DialWith(context.Background(), &dialer, "tcp", to.String())
 	if err != nil {
 		return fmt.Errorf("lab: forge a connection from %s: %w", h.name, err)
 	}
 	defer c.Close()
-	raw, err := c.(*net.TCPConn).SyscallConn()
-	if err == nil {
-		err = errors.Join(setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP), c.SetDeadline(time.Now().Add(timeout)))
-	}
+	err = errors.Join(setRepair(c, unix.TCP_REPAIR_OFF_NO_WP), c.SetDeadline(time.Now().Add(timeout)))
 	if err == nil {
 		_, err = c.Write([]byte{0})
 	}
@@ -55,21 +50,18 @@ func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
 // meanwhile.
 func NextSeq(c *net.TCPConn) (uint32, error) {
 	const sendQueue = 2 // TCP_SEND_QUEUE of <linux/tcp.h>
-	raw, err := c.SyscallConn()
-	if err == nil {
-		err = setRepair(raw, unix.TCP_REPAIR_ON)
-	}
-	if err != nil {
+	if err := setRepair(c, unix.TCP_REPAIR_ON); err != nil {
 		return 0, err
 	}
 	var seq int
-	failed := raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR_QUEUE, sendQueue)
+	err := Control(c, func(fd int) error {
+		err := unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_REPAIR_QUEUE, sendQueue)
 		if err == nil {
-			seq, err = unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_QUEUE_SEQ)
+			seq, err = unix.GetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_QUEUE_SEQ)
 		}
+		return err
 	})
-	return uint32(seq), errors.Join(failed, err, setRepair(raw, unix.TCP_REPAIR_OFF_NO_WP))
+	return uint32(seq), errors.Join(err, setRepair(c, unix.TCP_REPAIR_OFF_NO_WP))
 }
 
 // WrongSeq returns a blind attacker's guess of [NextSeq] that is sure to miss. A fixed seed alone would not ensure that,
@@ -80,7 +72,6 @@ func WrongSeq(c *net.TCPConn, dice *rand.Rand) (uint32, error) {
 	return next + margin + dice.Uint32N(1<<32-2*margin), err
 }
 
-func setRepair(c syscall.RawConn, mode int) (err error) {
-	failed := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, mode) })
-	return errors.Join(failed, err)
+func setRepair(c net.Conn, mode int) error {
+	return SetOption(c, unix.IPPROTO_TCP, unix.TCP_REPAIR, mode)
 }

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
@@ -116,15 +117,13 @@ func (r *crowdRole) open(p *crowdPart, host int) error {
 		return err
 	}
 	defer s.conn.Close()
-	raw, err := s.conn.SyscallConn()
-	if err != nil {
-		return err
-	}
 	var socket int
-	var dupErr error
-	err = raw.Control(func(fd uintptr) { socket, dupErr = unix.Dup(int(fd)) })
+	err = lab.Control(s.conn, func(fd int) (err error) {
+		socket, err = unix.Dup(fd)
+		return err
+	})
 	// A reset at the end leaves no sockets behind in the kernel.
-	if err = errors.Join(err, dupErr, s.conn.SetLinger(0)); err != nil {
+	if err = errors.Join(err, s.conn.SetLinger(0)); err != nil {
 		return err
 	}
 

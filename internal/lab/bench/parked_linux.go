@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
@@ -103,6 +104,8 @@ func (r *parkingRole) Run(ctx context.Context) error {
 }
 
 func (r *parkingRole) dial(to netip.Addr) (*session, error) {
+	// A port that bind has chosen is lost to the client's other addresses, too. So connect chooses it.
+	choosePortLate := lab.EnableOption(unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT)
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: r.From.AsSlice()}, Control: choosePortLate, KeepAlive: -1, Timeout: launch.StartTimeout}
 	conn, err := d.Dial("tcp", netip.AddrPortFrom(to, bulkPort).String())
 	if err != nil {
@@ -117,15 +120,6 @@ func (r *parkingRole) dial(to netip.Addr) (*session, error) {
 		return nil, err
 	}
 	return s, nil
-}
-
-// choosePortLate lets connect choose a socket's port. A port that bind has chosen is lost to the client's other addresses, too.
-func choosePortLate(_, _ string, raw syscall.RawConn) error {
-	var optionErr error
-	err := raw.Control(func(fd uintptr) {
-		optionErr = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1)
-	})
-	return errors.Join(err, optionErr)
 }
 
 // holdAndCheck keeps a session silent until checking is done. When its turn comes, it exchanges data and closes the

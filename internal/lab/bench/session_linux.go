@@ -13,8 +13,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
@@ -164,17 +163,12 @@ func (s *session) upload(stop context.Context) error {
 	return err
 }
 
-func ackedBytes(c *net.TCPConn) (n uint64) {
-	raw, err := c.SyscallConn()
+func ackedBytes(c *net.TCPConn) uint64 {
+	info, err := lab.TCPInfo(c)
 	if err != nil {
 		return 0
 	}
-	raw.Control(func(fd uintptr) {
-		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
-			n = info.Bytes_acked
-		}
-	})
-	return n
+	return info.Bytes_acked
 }
 
 var errWrongBytes = errors.New("wrong bytes")

@@ -12,13 +12,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -260,10 +260,7 @@ func runRequestsOnce(s *site) {
 		})
 	}
 	s.startRouters()
-	dialer := net.Dialer{Control: func(_, _ string, socket syscall.RawConn) (err error) {
-		failed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_TCP, unix.TCP_FASTOPEN_CONNECT, 1) })
-		return errors.Join(failed, err)
-	}}
+	dialer := net.Dialer{Control: lab.EnableOption(unix.SOL_TCP, unix.TCP_FASTOPEN_CONNECT)}
 	want := map[string]int{}
 	await(s.t, "SYNs with data have gone to all hosts", func() (string, bool) {
 		const n = 12

@@ -13,11 +13,12 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // A connection is the client's end of one.
@@ -40,24 +41,17 @@ func (s *site) dialFrom(network string, port int, to *host) (*connection, error)
 	dialer := net.Dialer{Timeout: clientTimeout}
 	if port != 0 {
 		dialer.LocalAddr = map[string]net.Addr{"tcp": &net.TCPAddr{Port: port}, "udp": &net.UDPAddr{Port: port}}[network]
-		dialer.Control = sharePort
+		dialer.Control = lab.EnableOption(unix.SOL_SOCKET, unix.SO_REUSEADDR)
 	}
-	c := &connection{entry: to.Name()}
-	if err := s.client.Do(func() (err error) {
-		c.Conn, err = dialer.Dial(network, netip.AddrPortFrom(to.frontend, 80).String())
-		return err
-	}); err != nil {
+	conn, err := s.client.DialWith(context.Background(), &dialer, network, netip.AddrPortFrom(to.frontend, 80).String())
+	if err != nil {
 		return nil, err
 	}
+	c := &connection{Conn: conn, entry: to.Name()}
 	if err := c.readGreeting(s.request); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil
-}
-
-func sharePort(_, _ string, socket syscall.RawConn) (err error) {
-	failed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
-	return errors.Join(failed, err)
 }
 
 // readGreeting learns who serves a new connection. A UDP server needs a request first.

@@ -3,10 +3,8 @@ package field
 import (
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
-	"syscall"
 	"time"
 	"unsafe"
 
@@ -107,7 +105,8 @@ func (v collisions) play(s *site) {
 	s.exchangeOnAll()
 	p.reusePortsInTimeWait(22000)
 	p.dialEach("tcp", 22500, 1)
-	s.requireResetOfLost(22500, s.host(2))
+	// Only the client knows this connection, as after the death of its server.
+	require.NoError(s.t, s.client.AwaitResetFrom(22500, netip.AddrPortFrom(s.host(2).frontend, 80), clientTimeout))
 	p.dialInAllOrders("udp", 23000)
 	s.exchangeOnAll()
 	s.requireExplainedPorts()
@@ -219,34 +218,6 @@ func (p *portLedger) reusePortsInTimeWait(firstPort int) {
 			p.open[serverPort{"tcp", c.server, c.seen.Port()}] = false
 		}
 	}
-}
-
-// requireResetOfLost sends data on a connection that only the client knows, as after the death of its server.
-func (s *site) requireResetOfLost(port int, to *host) {
-	s.t.Helper()
-	dialer := net.Dialer{LocalAddr: &net.TCPAddr{Port: port}}
-	dialer.Control = func(_, _ string, socket syscall.RawConn) error { return setRepair(socket, unix.TCP_REPAIR_ON) }
-	var c net.Conn
-	require.NoError(s.t, s.client.Do(func() (err error) {
-		c, err = dialer.Dial("tcp", netip.AddrPortFrom(to.frontend, 80).String())
-		return err
-	}))
-	defer c.Close()
-	socket, err := c.(*net.TCPConn).SyscallConn()
-	require.NoError(s.t, err)
-	require.NoError(s.t, setRepair(socket, unix.TCP_REPAIR_OFF_NO_WP))
-
-	require.NoError(s.t, c.SetDeadline(time.Now().Add(clientTimeout)))
-	_, err = c.Write([]byte("hello"))
-	require.NoError(s.t, err)
-	_, err = c.Read(make([]byte, 1))
-	require.ErrorIs(s.t, err, unix.ECONNRESET)
-}
-
-// setRepair sets TCP_REPAIR. While that is on, a socket may share any port, and connects without a handshake.
-func setRepair(socket syscall.RawConn, mode int) (err error) {
-	failed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, mode) })
-	return errors.Join(failed, err)
 }
 
 // requireExplainedPorts requires that ports were changed, and that "carom explain" shows them.

@@ -1,11 +1,9 @@
 package field
 
 import (
-	"errors"
 	"net"
 	"net/netip"
 	"os"
-	"syscall"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -13,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
@@ -103,10 +102,7 @@ func useTunnelPort(s *site) {
 // sendAsRouter sends a datagram of each UDP flow that h2 serves through the tunnel, as h1's router would, but from a socket
 // that needs no privilege.
 func (s *site) sendAsRouter(m machine, from string) {
-	freeBind := func(_, _ string, socket syscall.RawConn) (err error) {
-		failed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_FREEBIND, 1) })
-		return errors.Join(failed, err)
-	}
+	freeBind := lab.EnableOption(unix.SOL_IP, unix.IP_FREEBIND)
 	network := map[bool]string{false: "udp4", true: "udp6"}[s.host(1).tunnelEnd().Addr().Is6()]
 	var socket net.PacketConn
 	require.NoError(s.t, m.Do(func() (err error) {

@@ -291,17 +291,7 @@ func (s *site) countServers(to *host, n int) map[string]int {
 func (h *host) serveWith(serve func(net.Conn)) {
 	ln, err := h.Listen("tcp", ":80")
 	require.NoError(h.t, err)
-	var serving sync.WaitGroup
-	h.t.Cleanup(func() { ln.Close(); serving.Wait() })
-	serving.Go(func() {
-		for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
-			serving.Go(func() {
-				defer c.Close()
-				defer context.AfterFunc(h.t.Context(), func() { c.Close() })()
-				serve(c)
-			})
-		}
-	})
+	h.accept(h.t.Context(), ln, serve)
 }
 
 // dialForName dials a host, and returns the name of the server, or "" if none greets in time.

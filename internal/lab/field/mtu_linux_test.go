@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/netip"
 	"strings"
 	"time"
@@ -13,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -137,12 +137,8 @@ func (s *site) exchangeWhole(payload int, timeout time.Duration) error {
 	}
 	defer c.Close()
 	require.Equal(s.t, !s.control, c.isRedirected())
-	socket, err := c.Conn.(*net.UDPConn).SyscallConn()
-	require.NoError(s.t, err)
-	require.NoError(s.t, socket.Control(func(fd uintptr) { // one of these is for the other family
-		_ = unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE)
-		_ = unix.SetsockoptInt(int(fd), unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)
-	}))
+	_ = lab.SetOption(c.Conn, unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE) // one of these is for the other family
+	_ = lab.SetOption(c.Conn, unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)
 	_ = c.SetDeadline(time.Now().Add(timeout))
 	_, err = c.Write(make([]byte, payload-len(greeting(c.server, c.seen.String()))))
 	_, failed := io.ReadFull(c, make([]byte, payload))

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
@@ -129,16 +130,7 @@ func (m machine) echoDatagrams(port uint16) {
 		socket, err := m.ListenPacket("udp", netip.AddrPortFrom(a, port).String())
 		require.NoError(m.t, err)
 		m.t.Cleanup(func() { socket.Close() })
-		go func() {
-			b := make([]byte, 1<<16)
-			for {
-				n, from, err := socket.ReadFrom(b)
-				if err != nil {
-					return
-				}
-				_, _ = socket.WriteTo(b[:n], from) // An error shows at the sender.
-			}
-		}()
+		go lab.ServeDatagrams(socket, func(request []byte, _ net.Addr) []byte { return request })
 	}
 }
 

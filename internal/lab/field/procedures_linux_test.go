@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"regexp"
@@ -293,20 +294,7 @@ func TestGuideChangingTheDatapath(t *testing.T) {
 func (h *host) startRelease(name string) (stop func()) {
 	ln, err := h.Listen("tcp", ":80")
 	require.NoError(h.t, err)
-	ctx, cancel := context.WithCancel(context.Background())
-	var serving sync.WaitGroup
-	serving.Go(func() {
-		for conn, err := ln.Accept(); err == nil; conn, err = ln.Accept() {
-			serving.Go(func() { serveConnection(ctx, name, conn) })
-		}
-	})
-	stop = func() {
-		ln.Close()
-		cancel()
-		serving.Wait()
-	}
-	h.t.Cleanup(stop)
-	return stop
+	return h.accept(context.Background(), ln, func(c net.Conn) { serveConnection(name, c) })
 }
 
 func TestGuideRollingDeploy(t *testing.T) {

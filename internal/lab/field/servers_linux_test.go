@@ -159,23 +159,35 @@ func (m machine) startServer(name, address string) {
 func (m machine) serve(name string, ln net.Listener, socket net.PacketConn) {
 	var serving sync.WaitGroup
 	m.t.Cleanup(serving.Wait)
-	m.t.Cleanup(func() { ln.Close() })
 	m.t.Cleanup(func() { socket.Close() })
 	serving.Go(func() { serveDatagrams(name, socket) })
-	serving.Go(func() {
-		for {
-			c, err := ln.Accept()
-			if err != nil {
-				return
-			}
-			serving.Go(func() { serveConnection(m.t.Context(), name, c) })
-		}
-	})
+	m.accept(m.t.Context(), ln, func(c net.Conn) { serveConnection(name, c) })
 }
 
-func serveConnection(ctx context.Context, name string, c net.Conn) {
-	defer c.Close()
-	defer context.AfterFunc(ctx, func() { c.Close() })()
+// accept serves a listener's connections until the test ends or stop is called. It closes each one when serve returns,
+// when ctx is done, or at that end.
+func (m machine) accept(ctx context.Context, ln net.Listener, serve func(net.Conn)) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+			serving.Go(func() {
+				defer c.Close()
+				defer context.AfterFunc(ctx, func() { c.Close() })()
+				serve(c)
+			})
+		}
+	})
+	stop = func() {
+		ln.Close()
+		cancel()
+		serving.Wait()
+	}
+	m.t.Cleanup(stop)
+	return stop
+}
+
+func serveConnection(name string, c net.Conn) {
 	_, _ = io.WriteString(c, greeting(name, c.RemoteAddr().String())) // errors show at the client
 	in := bufio.NewReader(c)
 	if first, err := in.Peek(1); err == nil && first[0] != quit {

@@ -16,22 +16,11 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// nameDatagrams replies to each datagram with the host's name, until the test ends or close is called.
-func (h *host) nameDatagrams(t *testing.T) (close func()) {
+// nameDatagrams replies to each datagram with the host's name, until the test ends or the returned socket is closed.
+func (h *host) nameDatagrams(t *testing.T, port uint16) net.PacketConn {
 	t.Helper()
-	c, err := h.ListenPacket("udp", netip.AddrPortFrom(netip.IPv4Unspecified(), onHost.datagram).String())
-	require.NoError(t, err)
-	t.Cleanup(func() { c.Close() })
-	go func() {
-		for b := make([]byte, 1); ; {
-			_, from, err := c.ReadFrom(b)
-			if err != nil {
-				return
-			}
-			_, _ = c.WriteTo([]byte(h.Name()), from)
-		}
-	}()
-	return func() { c.Close() }
+	at := netip.AddrPortFrom(netip.IPv6Unspecified(), port) // dual-stack
+	return h.replyToDatagrams(t, at, func([]byte, net.Addr) []byte { return []byte(h.Name()) })
 }
 
 // awaitName sends datagrams of one flow until a host of that name replies.
@@ -48,11 +37,11 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 	for name, tt := range map[string]struct {
 		from, to string
 		policy   lb.Policy // a's policy
-		lose     func(t *testing.T, w *world, closeServer map[string]func())
+		lose     func(t *testing.T, w *world, sockets map[string]net.PacketConn)
 	}{
-		"a peer's server is gone": {"b", "a", dprtest.SendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
-		"own server is gone":      {"a", "b", policies.Random{}, func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["a"]() }},
-		"the path is blocked": {"b", "a", dprtest.SendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
+		"a peer's server is gone": {"b", "a", dprtest.SendTo("b"), func(_ *testing.T, _ *world, sockets map[string]net.PacketConn) { sockets["b"].Close() }},
+		"own server is gone":      {"a", "b", policies.Random{}, func(_ *testing.T, _ *world, sockets map[string]net.PacketConn) { sockets["a"].Close() }},
+		"the path is blocked": {"b", "a", dprtest.SendTo("b"), func(t *testing.T, w *world, _ map[string]net.PacketConn) {
 			b := w.hosts["b"]
 			cfg := b.datagramConfig(policies.Stay{})
 			cfg.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(b.addr, b.addr.BitLen())}
@@ -62,9 +51,9 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, false, "a", "b")
-			closeServer := make(map[string]func())
+			sockets := make(map[string]net.PacketConn)
 			for name, h := range w.hosts {
-				closeServer[name] = h.nameDatagrams(t)
+				sockets[name] = h.nameDatagrams(t, onHost.datagram)
 				policy := lb.Policy(policies.Stay{})
 				if name == "a" {
 					policy = tt.policy
@@ -80,7 +69,7 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 				t.Cleanup(func() { old.Close() })
 				return queryName(old) == tt.from
 			})
-			tt.lose(t, w, closeServer)
+			tt.lose(t, w, sockets)
 			awaitName(t, old, tt.to)
 			for range 10 {
 				c, err := w.client.DialContext(t.Context(), "udp", w.hosts["a"].at(onHost.datagram).String())

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"sync"
 	"testing"
 	"time"
 
@@ -196,19 +197,12 @@ func (h *host) serveHTTP(t *testing.T, at netip.AddrPort) {
 	})
 }
 
-// get returns the response, or nothing if the request fails.
+// get returns the response to a request, which must succeed.
 func get(t *testing.T, from *lab.Host, to netip.AddrPort) string {
 	t.Helper()
-	client := http.Client{
-		Transport: &http.Transport{DialContext: from.DialContext, DisableKeepAlives: true},
-		Timeout:   limit,
-	}
-	res, err := client.Get("http://" + to.String())
+	body, err := from.Get("http://"+to.String(), limit)
 	require.NoError(t, err)
-	defer res.Body.Close()
-	body, err := io.ReadAll(res.Body)
-	require.NoError(t, err)
-	return string(body)
+	return body
 }
 
 // serveDatagrams replies to each datagram with its bytes reversed. It uses a wildcard socket, and ignores
@@ -223,26 +217,16 @@ func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
 	h.replyToDatagrams(t, at, func(b []byte, _ net.Addr) []byte { return reversed(b) })
 }
 
-func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []byte, from net.Addr) []byte) {
+// replyToDatagrams serves an address until the test ends, or until the returned socket is closed.
+func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []byte, from net.Addr) []byte) net.PacketConn {
 	t.Helper()
-	c, err := h.ListenPacket("udp", at.String())
+	socket, err := h.ListenPacket("udp", at.String())
 	require.NoError(t, err)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		b := make([]byte, dpr.MaxPacket)
-		for {
-			n, from, err := c.ReadFrom(b)
-			if err != nil {
-				return
-			}
-			_, _ = c.WriteTo(reply(b[:n], from), from) // one that is too long for its path is lost
-		}
-	}()
-	t.Cleanup(func() {
-		c.Close()
-		<-done
-	})
+	var serving sync.WaitGroup
+	serving.Go(func() { lab.ServeDatagrams(socket, reply) })
+	t.Cleanup(serving.Wait)
+	t.Cleanup(func() { socket.Close() })
+	return socket
 }
 
 // echoes reports whether a datagram comes back from the address that it went to.

@@ -1,7 +1,6 @@
 package realnet
 
 import (
-	"fmt"
 	"testing"
 	"time"
 
@@ -28,10 +27,7 @@ func TestRemovedServiceOutlastsARestart(t *testing.T) {
 			for h, to := range map[*host]string{a: "b", b: ""} {
 				h.serve(t, port)
 				h.serve(t, removedPort)
-				socket, err := h.ListenPacket("udp", fmt.Sprint(":", udpPort))
-				require.NoError(t, err)
-				t.Cleanup(func() { socket.Close() })
-				go replyWith(socket, h.Name())
+				h.nameDatagrams(t, udpPort)
 
 				r := h.role(to)
 				r.Pin = lab.PinDir(t)

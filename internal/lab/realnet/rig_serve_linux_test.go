@@ -160,8 +160,13 @@ func dial(from *lab.Host, to netip.AddrPort) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	return readName(c)
+}
+
+// readName reads the name of the host that serves a new connection. It closes the connection if that fails.
+func readName(c net.Conn) (*conn, error) {
 	var name [nameLen]byte
-	err = c.SetDeadline(time.Now().Add(5 * limit)) // transfers are slow under the race detector
+	err := c.SetDeadline(time.Now().Add(5 * limit)) // transfers are slow under the race detector
 	if err == nil {
 		_, err = io.ReadFull(c, name[:])
 	}
@@ -265,14 +270,8 @@ func (c *conn) echo() error {
 // info is what the client's kernel knows of the connection.
 func (c *conn) info(t *testing.T) *unix.TCPInfo {
 	t.Helper()
-	raw, err := c.SyscallConn()
+	info, err := lab.TCPInfo(c.TCPConn)
 	require.NoError(t, err)
-	var info *unix.TCPInfo
-	var inner error
-	require.NoError(t, raw.Control(func(fd uintptr) {
-		info, inner = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
-	}))
-	require.NoError(t, inner)
 	return info
 }
 
