@@ -68,7 +68,7 @@ func requireReset(t *testing.T, c *conn) {
 	began := time.Now()
 	err := c.echo()
 	t.Logf("the redirected connection failed after %v: %v", time.Since(began), err)
-	require.True(t, errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE), "%v", err)
+	require.True(t, isReset(err), "%v", err)
 }
 
 // Without pinning, connections end with the serving host's router. If it stays down they are reset, even
