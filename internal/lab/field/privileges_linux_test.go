@@ -31,8 +31,7 @@ type droppingProgram struct {
 	Root     string // if not empty, the program only makes this folder its root
 }
 
-// Run runs until the process is killed.
-func (p *droppingProgram) Run(context.Context) error {
+func (p *droppingProgram) Run(ctx context.Context) error {
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGUSR1)
 	_, err := node.Start(node.Config{
@@ -49,9 +48,13 @@ func (p *droppingProgram) Run(context.Context) error {
 		return err
 	}
 	for {
-		<-signals
-		if err := p.drop(); err != nil {
-			return err
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-signals:
+			if err := p.drop(); err != nil {
+				return err
+			}
 		}
 	}
 }
