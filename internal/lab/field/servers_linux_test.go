@@ -146,14 +146,15 @@ const quit = 0
 
 func greeting(server, client string) string { return server + " " + client + "\n" }
 
-// startServer serves TCP and UDP at an address until the test ends.
-func (m machine) startServer(name, address string) {
+// startServer serves TCP and UDP at an address until the test ends. It returns the listener for TCP.
+func (m machine) startServer(name, address string) net.Listener {
 	m.t.Helper()
 	ln, err := m.Listen("tcp", address)
 	require.NoError(m.t, err)
 	socket, err := m.ListenPacket("udp", address)
 	require.NoError(m.t, err)
 	m.serve(name, ln, socket)
+	return ln
 }
 
 func (m machine) serve(name string, ln net.Listener, socket net.PacketConn) {
