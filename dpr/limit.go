@@ -63,19 +63,28 @@ func (c *callState) overbooks(j *job) bool {
 
 // wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
 func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
-	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&(header.SYN|header.RST) != 0 {
+	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&header.SYN != 0 {
 		return false
 	}
 	if !conntrack.IsUncountedHandshake(entry) {
 		return false
 	}
 	stalls := &j.service.count.Stalls
+	if j.hdr.TCPFlags&header.RST != 0 {
+		if conntrack.IsNear(j.hdr.Seq, entry.Seq()) {
+			stalls.Remove(j.key)
+		}
+		return false
+	}
 	if c.admits(j) {
 		stalls.Remove(j.key)
 		return false
 	}
-	stalls.Add(j.key, c.now)
-	conntrack.CountSegment(entry) // so that it is not taken for a forged one
+	// Only a client that has got the SYN-ACK claims a place. Without translation that may not pass here, so any client does.
+	if !entry.HasFlags(conntrack.FlagTranslated) || c.nat.acknowledgesSYNACK(entry, j.hdr) {
+		stalls.Add(j.key, c.now)
+		conntrack.CountSegment(entry) // so that it is not taken for a forged one
+	}
 	return true
 }
 

@@ -60,6 +60,11 @@ func (c *connection) halfOpen() *connection {
 	return c
 }
 
+// offerACK sends an ACK of the client that may find no place.
+func (c *connection) offerACK(acked uint32) dpr.Verdict {
+	return c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: ack, Seq: c.seq, Ack: acked})).Verdict
+}
+
 func (c *connection) requireFull() {
 	c.t.Helper()
 	p := c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn, Seq: c.seq}))
@@ -116,13 +121,34 @@ func TestOverdueHandshakeLosesItsPlace(t *testing.T) {
 		late.wait(3 * time.Second)
 		other := plan(1).open()
 
-		lateACK := dprtest.TCP(late.outer.Client, late.outer.Frontend, dprtest.Options{Flags: ack, Seq: late.seq, Ack: late.ack})
-		require.Equal(t, dpr.Drop, late.inject(lateACK).Verdict, "the server would have two connections")
+		require.Equal(t, dpr.Drop, late.offerACK(late.ack), "the server would have two connections")
+		late.request(dprtest.Options{Flags: rst, Seq: farNumber}) // It is forged.
 		other.close()
 		plan(2).requireFull() // The late client comes first.
-		require.Equal(t, dpr.ToStack, late.inject(lateACK).Verdict)
+		require.Equal(t, dpr.ToStack, late.offerACK(late.ack))
 		plan(2).requireFull()
 	})
+}
+
+func TestOnlyAClientThatStillWaitsClaimsAPlace(t *testing.T) {
+	for name, play := range map[string]func(c *connection){
+		"a guessed ACK": func(c *connection) { require.Equal(c.t, dpr.Drop, c.offerACK(c.ack+1)) },
+		"a reset": func(c *connection) {
+			require.Equal(c.t, dpr.Drop, c.offerACK(c.ack))
+			c.client(rst, 0)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachLimitedHost(t, 1, func(_ *testing.T, plan func(int) *connection) {
+				late := plan(0).halfOpen()
+				late.wait(3 * time.Second)
+				other := plan(1).open()
+				play(late)
+				other.close()
+				plan(2).open()
+			})
+		})
+	}
 }
 
 func TestStalledClientsDoNotKeepEachOtherOut(t *testing.T) {
@@ -134,8 +160,7 @@ func TestStalledClientsDoNotKeepEachOtherOut(t *testing.T) {
 		plan(5).open()
 		countAdmitted := func() (n int) {
 			for _, c := range stalled {
-				segment := dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: ack, Seq: c.seq, Ack: c.ack})
-				if c.inject(segment).Verdict == dpr.ToStack {
+				if c.offerACK(c.ack) == dpr.ToStack {
 					n++
 				}
 			}
