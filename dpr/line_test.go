@@ -313,6 +313,21 @@ func TestLateRefusalDoesNotMoveAConnection(t *testing.T) {
 	})
 }
 
+// An entry host without the setting does not park such a SYN.
+func TestSYNOnReusedPortsLeavesAFullPeer(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, farNumber, 0)
+		h.send(ack, farNumber+1, 78)
+		h.send(finAck, farNumber+1, 78)
+		c := &burst{handshake: h, bans: bansNobody}
+		c.dial(0)
+		withQueries(h.fixture).run(time.Second)
+		c.dial(0)
+		c.run(2 * time.Millisecond)
+		require.Equal(t, []string{"0 at h1"}, c.served)
+	})
+}
+
 func TestInheritedOfferIsNotTakenOffTheRedirects(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})
