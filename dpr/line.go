@@ -68,7 +68,7 @@ func (o *opener) waitForThisHost(p *Packet, j *job, hs *handshake.Slot, former *
 	case !hs.HasTried(): // The firewall could not judge the SYN, which must not get to a peer through the line.
 		hs.End(o.now)
 		o.turnAway(p, j, delayed)
-	case hs.HasAbandoned(): // A silent peer is left alone like a full one.
+	case hs.HasAbandonedLastHost(): // A silent peer is left alone like a full one.
 		o.wait(p, j, hs, ThisHost, handshake.HostFull)
 	default:
 		o.wait(p, j, hs, ThisHost, handshake.HostRefuses)

@@ -328,6 +328,25 @@ func TestSYNOnReusedPortsLeavesAFullPeer(t *testing.T) {
 	})
 }
 
+func TestSilentPeerIsLeftAloneThoughTheNextRefuses(t *testing.T) {
+	for name, isBanned := range map[string]bool{"as full": false, "for another reason": true} {
+		t.Run(name, func(t *testing.T) {
+			c := newBurst(handshake{newFixture(t, dpr.Config{}), client, vip}, 2, control.Constraints{})
+			hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local | lb.Draining}, {ID: "h2", Weight: 1}, {ID: "h3", Weight: 1}}
+			require.NoError(t, c.Control().Placement.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, nil, c.now))
+			c.silent = "h2"
+			c.bans = func(string, int) bool { return isBanned }
+			c.dial(0)
+			c.dial(0) // The client retransmits its SYN.
+			c.run(200 * time.Millisecond)
+			c.bans = bansNobody
+			c.free("h3", 1)
+			c.run(1500 * time.Millisecond)
+			require.Equal(t, []string{"0 at h3"}, c.served)
+		})
+	}
+}
+
 func TestInheritedOfferIsNotTakenOffTheRedirects(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})

@@ -90,8 +90,13 @@ func (t *Table) Wait(hs *Slot, name Line, why Cause, length *atomic.Int32, now t
 		t.lines[name] = l
 		t.hasLines.Store(true)
 	}
-	if why == HostFull && !slices.Contains(l.full, hs.Host()) {
-		l.full = append(l.full, hs.Host())
+	for _, tried := range hs.tries[:hs.numTries] {
+		if tried.isAbandoned() && !name.IsBound { // A silent peer would swallow the next SYNs.
+			l.markFull(tried.host)
+		}
+	}
+	if why == HostFull {
+		l.markFull(hs.Host())
 	}
 	hs.fitsNoHost = why == FitsNoHost
 	hs.isPassedOver = hs.fitsNoHost
@@ -111,6 +116,12 @@ func (t *Table) Wait(hs *Slot, name Line, why Cause, length *atomic.Int32, now t
 	t.schedule(max(l.due, 1))
 	hs.wait(name, why, now)
 	return true
+}
+
+func (l *line) markFull(host flowstate.PeerID) {
+	if host != conntrack.ThisHost && !slices.Contains(l.full, host) {
+		l.full = append(l.full, host)
+	}
 }
 
 // insert puts a SYN at its position. Those of one batch have arrived at the same time, and one that returns was their first.
