@@ -7,7 +7,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/flow/handshake"
-	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // A SYN whose host is full waits in a line at its entry host, and new SYNs queue behind it. The client sees only a slow
@@ -77,9 +76,12 @@ func (o *opener) waitForThisHost(p *Packet, j *job, hs *handshake.Slot, former *
 
 // leadsToLine reports whether a refusal sends its SYN into a line. Any refusal does once the SYN has waited for any host,
 // since the line goes on to the others.
-func leadsToLine(p *Packet, h *header.Packet, hs *handshake.Slot) bool {
+func leadsToLine(hs *handshake.Slot, isFull bool) bool {
+	if hs.Stage() == handshake.Leaving {
+		return false
+	}
 	waitsForAny := hs.HasWaited() && !hs.Line().IsBound
-	return hs.Stage() != handshake.Leaving && (waitsForAny || saysFull(p, h))
+	return isFull || waitsForAny
 }
 
 // takeBack handles a refusal that leads to a line, and reports whether it must be dropped. If not, there was no room.
@@ -170,7 +172,8 @@ func (o *opener) chooseHostToOffer(j *job, hs *handshake.Slot) (host PeerID, why
 		return NoPeer, handshake.FitsNoHost, false
 	}
 	_, hasPeer := o.placer.chooseBest(j, full[:1])
-	mayStay := !bal.LocalExcluded && (bal.localIsEligible() || !hasPeer)
+	isNeeded := bal.localIsEligible() || !hasPeer
+	mayStay := isNeeded && !bal.LocalExcluded
 	wasRefusedHere := slices.Contains(o.excluded[len(full):], ThisHost)
 	if mayStay && !wasRefusedHere && o.takePlace(j) {
 		return ThisHost, why, true
