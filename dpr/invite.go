@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A host that has had no place for a SYN invites its entry host when it has one, so a line need not keep asking. An
+// A host that has had no place for a SYN invites its entry host when it has one, so a queue need not keep asking. An
 // invitation takes the way of a refusal, and looks like one. But it has invitationMark in its urgent pointer, and in place of
 // a client it has the inviting host's own frontend, with the port 0. It is only a hint: it reserves nothing, and may be lost.
 
@@ -84,7 +84,7 @@ func isInvitation(p *Packet, h *header.Packet) bool {
 	return h.DstPort == 0 && h.RefusesSYN() && header.TCP(p.Bytes()[h.L4:]).Urgent() == invitationMark
 }
 
-// onInvitation wakes the lines of a service. An Offload does not say which peer has sent a packet, so the address must.
+// onInvitation wakes the queues of a service. An Offload does not say which peer has sent a packet, so the address must.
 func (r *redispatcher) onInvitation(s *service, h *header.Packet) {
 	from := netip.AddrFrom16(h.Dst)
 	r.handshakes.Invite(s.index, func(host PeerID) bool {

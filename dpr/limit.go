@@ -8,7 +8,7 @@ import (
 
 // A host with Constraints.MaxConnections has that many places. It alone counts them, so no report can be too old, and hosts
 // may have different limits. A connection takes its place with its SYN, and keeps it until the server's FIN or a reset. A SYN
-// that finds none waits at its entry host; see line.go and invite.go.
+// that finds none waits at its entry host; see queue.go and invite.go.
 //
 // A SYN may be forged, so its handshake loses the place when it is overdue. The limit holds all the same: the ACK of such a
 // handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue. So

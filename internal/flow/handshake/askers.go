@@ -24,27 +24,27 @@ type Asker struct {
 	since time.Duration
 }
 
-// Askers is the queue of those that are to be invited when a place is free. They take turns, or this host's own line would
+// Askers are those that are to be invited when a place is free. They take turns, or this host's own queue would
 // get each place, since it is the nearest.
 type Askers struct {
 	// Wake is signalled whenever Due becomes earlier.
 	Wake chan struct{}
 
-	due   atomic.Int64
-	mu    sync.Mutex
-	queue []Asker
+	due  atomic.Int64
+	mu   sync.Mutex
+	list []Asker
 }
 
-// Add puts a host at the end of the queue. One that waits for that service already keeps its position.
+// Add puts a host at the end of the list. One that waits for that service already keeps its position.
 func (as *Askers) Add(a Asker, now time.Duration) {
 	as.mu.Lock()
 	defer as.mu.Unlock()
 	a.since = now
-	if i := slices.IndexFunc(as.queue, func(b Asker) bool { return a.Service == b.Service && a.Host == b.Host }); i >= 0 {
-		as.queue[i] = a
+	if i := slices.IndexFunc(as.list, func(b Asker) bool { return a.Service == b.Service && a.Host == b.Host }); i >= 0 {
+		as.list[i] = a
 		return
 	}
-	as.queue = append(as.queue, a)
+	as.list = append(as.list, a)
 	as.schedule(now + inviteGap)
 }
 
@@ -76,7 +76,7 @@ func (as *Askers) Take(taken []Asker, now time.Duration, awaitPlace func(service
 	as.mu.Lock()
 	defer as.mu.Unlock()
 	as.due.Store(0)
-	as.queue = slices.DeleteFunc(as.queue, func(a Asker) (isInvited bool) {
+	as.list = slices.DeleteFunc(as.list, func(a Asker) (isInvited bool) {
 		if !awaitPlace(a.Service) {
 			return false
 		}

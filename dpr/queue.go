@@ -9,25 +9,25 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/handshake"
 )
 
-// A SYN whose host is full waits in a line at its entry host, and new SYNs queue behind it. The client sees only a slow
-// handshake. handshake.Line says when it is a SYN's turn, and this file to which host it is then offered. The policy has had
+// A SYN whose host is full waits in a queue at its entry host, and new SYNs wait behind it. The client sees only a slow
+// handshake. handshake.Queue says when it is a SYN's turn, and this file to which host it is then offered. The policy has had
 // its one choice by then, and is not asked again.
 
-// lineOf returns the line of a flow that was placed at a host. A persistent client waits for that host alone.
-func (o *opener) lineOf(j *job, host PeerID) handshake.Line {
+// queueOf returns the queue of a flow that was placed at a host. A persistent client waits for that host alone.
+func (o *opener) queueOf(j *job, host PeerID) handshake.Queue {
 	if o.placer.hashesClients() {
-		return handshake.Line{Service: j.key.Service, Host: host, IsBound: true}
+		return handshake.Queue{Service: j.key.Service, Host: host, IsBound: true}
 	}
-	return handshake.Line{Service: j.key.Service}
+	return handshake.Queue{Service: j.key.Service}
 }
 
-// mustWait reports whether a new flow joins a line. If it does not, and is to stay here, it has a place. A trial need not
-// wait, since no SYN of a line goes to an ejected peer.
+// mustWait reports whether a new flow joins a queue. If it does not, and is to stay here, it has a place. A trial need not
+// wait, since no SYN of a queue goes to an ejected peer.
 func (o *opener) mustWait(j *job, place placement) bool {
 	if place.outcome != placed || !j.hdr.IsSYN() {
 		return false
 	}
-	if o.handshakes.HasWaiting(o.lineOf(j, place.peer)) {
+	if o.handshakes.HasWaiting(o.queueOf(j, place.peer)) {
 		return !o.isDirect(j)
 	}
 	return place.peer == ThisHost && !o.admits(j)
@@ -35,7 +35,7 @@ func (o *opener) mustWait(j *job, place placement) bool {
 
 // isWaiting reports whether a SYN is the retransmission of one that waits.
 func (o *opener) isWaiting(j *job) bool {
-	if !o.handshakes.HasLines() {
+	if !o.handshakes.HasQueues() {
 		return false
 	}
 	hs := o.handshakes.Find(j.key, *j.hash)
@@ -43,17 +43,17 @@ func (o *opener) isWaiting(j *job) bool {
 	return hs != nil && hs.SeeksPlace(j.hdr.Seq, o.now)
 }
 
-// joinLine puts a SYN that no host has into the line for a host, and reports whether there was room.
-func (o *opener) joinLine(j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) bool {
+// joinQueue puts a SYN that no host has into the queue for a host, and reports whether there was room.
+func (o *opener) joinQueue(j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) bool {
 	j.service.count.Returned.Add(uint64(hs.Redirects))
 	o.noteAttempt(j, hs.ISN(), NoPeer, control.Waiting)
-	return o.handshakes.Wait(hs, o.lineOf(j, host), why, &j.service.count.Queued, o.now)
+	return o.handshakes.Wait(hs, o.queueOf(j, host), why, &j.service.count.Queued, o.now)
 }
 
-// wait is joinLine for a SYN that needs a verdict.
+// wait is joinQueue for a SYN that needs a verdict.
 func (o *opener) wait(p *Packet, j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) {
 	p.Verdict = ToEngine
-	if !o.joinLine(j, hs, host, why) {
+	if !o.joinQueue(j, hs, host, why) {
 		o.turnAway(p, j, rejected)
 	}
 }
@@ -64,7 +64,7 @@ func (o *opener) waitForThisHost(p *Packet, j *job, hs *handshake.Slot, former *
 		o.assigner.unassignFlow(j, former)
 	}
 	switch {
-	case !hs.HasTried(): // The firewall could not judge the SYN, which must not get to a peer through the line.
+	case !hs.HasTried(): // The firewall could not judge the SYN, which must not get to a peer through the queue.
 		hs.End(o.now)
 		o.turnAway(p, j, delayed)
 	case hs.HasAbandonedLastHost(): // A silent peer is left alone like a full one.
@@ -74,17 +74,17 @@ func (o *opener) waitForThisHost(p *Packet, j *job, hs *handshake.Slot, former *
 	}
 }
 
-// leadsToLine reports whether a refusal sends its SYN into a line. Any refusal does once the SYN has waited for any host,
-// since the line goes on to the others.
-func leadsToLine(hs *handshake.Slot, isFull bool) bool {
+// leadsToQueue reports whether a refusal sends its SYN into a queue. Any refusal does once the SYN has waited for any host,
+// since the queue goes on to the others.
+func leadsToQueue(hs *handshake.Slot, isFull bool) bool {
 	if hs.Stage() == handshake.Leaving {
 		return false
 	}
-	waitsForAny := hs.HasWaited() && !hs.Line().IsBound
+	waitsForAny := hs.HasWaited() && !hs.Queue().IsBound
 	return isFull || waitsForAny
 }
 
-// takeBack handles a refusal that leads to a line, and reports whether it must be dropped. If not, there was no room.
+// takeBack handles a refusal that leads to a queue, and reports whether it must be dropped. If not, there was no room.
 func (r *redispatcher) takeBack(j *job, entry *flowtable.Entry, hs *handshake.Slot, isFull bool) (mustDrop bool) {
 	host := hs.Host()
 	a := r.assigner.findAssignment(j, entry)
@@ -99,20 +99,20 @@ func (r *redispatcher) takeBack(j *job, entry *flowtable.Entry, hs *handshake.Sl
 	if isFull {
 		why = handshake.HostFull
 	}
-	if mustDrop = r.opener.joinLine(j, hs, host, why); !mustDrop {
+	if mustDrop = r.opener.joinQueue(j, hs, host, why); !mustDrop {
 		r.countRefusal(j, hs.ISN())
 	}
 	return mustDrop
 }
 
-// onTurn offers a SYN that its line has called to a host, or refuses it if it has waited too long.
+// onTurn offers a SYN that its queue has called to a host, or refuses it if it has waited too long.
 func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
-	line := hs.Line()
+	queue := hs.Queue()
 	switch {
 	case a.State != flowstate.Closed: // another connection has these ports by now
 		hs.End(o.now)
 		return
-	case o.isPeerGone(line.Host): // The client's next SYN finds a substitute.
+	case o.isPeerGone(queue.Host): // The client's next SYN finds a substitute.
 		hs.End(o.now)
 		return
 	case hs.HasWaitedTooLong(o.now):
@@ -129,22 +129,22 @@ func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
 	}
 	// A retry is supervised: a silent peer then returns the SYN soon, and a reply stands for the lost invitation. The
 	// price is that this one connection stays relayed.
-	if peer, isRetry := o.handshakes.TakeRetry(line); isRetry && o.mayRetry(j, line, peer) {
+	if peer, isRetry := o.handshakes.TakeRetry(queue); isRetry && o.mayRetry(j, queue, peer) {
 		o.dispatchSYN(p, j, hs, a, peer, true)
 		return
 	}
-	o.wait(p, j, hs, line.Host, why)
+	o.wait(p, j, hs, queue.Host, why)
 }
 
-func (o *opener) mayRetry(j *job, line handshake.Line, peer PeerID) bool {
-	if line.IsBound {
-		return peer == line.Host
+func (o *opener) mayRetry(j *job, queue handshake.Queue, peer PeerID) bool {
+	if queue.IsBound {
+		return peer == queue.Host
 	}
 	index := o.balancer.indexOf(peer)
 	return index >= 0 && o.placer.isCandidate(j, index, nil)
 }
 
-// refuseAfterWait is not subject to the rate limit of resets. The size of the lines limits it, and a client without its
+// refuseAfterWait is not subject to the rate limit of resets. The size of the queues limits it, and a client without its
 // reset would wait once more.
 func (o *opener) refuseAfterWait(p *Packet, j *job) {
 	o.countRefusal(j, j.hdr.Seq)
@@ -153,17 +153,17 @@ func (o *opener) refuseAfterWait(p *Packet, j *job) {
 	}
 }
 
-// chooseHostToOffer returns the host that is to get a SYN of a line, or why there is none. This host comes first, since it
+// chooseHostToOffer returns the host that is to get a SYN of a queue, or why there is none. This host comes first, since it
 // knows whether it has a place. Then come the peers that are not known to be full, the least loaded first.
 func (o *opener) chooseHostToOffer(j *job, hs *handshake.Slot) (host PeerID, why handshake.Cause, found bool) {
 	bal := o.balancer
-	line := hs.Line()
-	full := o.handshakes.AppendFull(append(o.excluded[:0], ThisHost), line)
-	if line.IsBound && line.Host == ThisHost {
+	queue := hs.Queue()
+	full := o.handshakes.AppendFull(append(o.excluded[:0], ThisHost), queue)
+	if queue.IsBound && queue.Host == ThisHost {
 		return ThisHost, handshake.AllFull, o.takePlace(j)
 	}
-	if line.IsBound {
-		return line.Host, handshake.AllFull, !slices.Contains(full, line.Host)
+	if queue.IsBound {
+		return queue.Host, handshake.AllFull, !slices.Contains(full, queue.Host)
 	}
 
 	var mayTry bool

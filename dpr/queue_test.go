@@ -119,7 +119,7 @@ func (c *burst) dialEach(n int) {
 	}
 }
 
-func TestLineServesInOrderWhereverAPlaceIsFree(t *testing.T) {
+func TestQueueServesInOrderWhereverAPlaceIsFree(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 2, control.Constraints{})
 		c.dialEach(4)
@@ -167,7 +167,7 @@ func TestWaitingClientIsOneChoice(t *testing.T) {
 	})
 }
 
-func TestLineThatStandsMakesFewOffers(t *testing.T) {
+func TestQueueThatStandsMakesFewOffers(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 2, control.Constraints{})
 		c.dialEach(300)
@@ -181,7 +181,7 @@ func TestLineThatStandsMakesFewOffers(t *testing.T) {
 	})
 }
 
-func TestLineFindsTheOneFreeHostOfMany(t *testing.T) {
+func TestQueueFindsTheOneFreeHostOfMany(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 12, control.Constraints{})
 		c.bans = func(host string, _ int) bool { return host == "h4" }
@@ -201,7 +201,7 @@ func TestLineFindsTheOneFreeHostOfMany(t *testing.T) {
 	})
 }
 
-func TestLineRefusesAfterTenSecondsAndBeyondItsLength(t *testing.T) {
+func TestQueueRefusesAfterTenSecondsAndBeyondItsLength(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})
 		last := 0
@@ -254,7 +254,7 @@ func TestHostWithoutLimitServesWhomAFullPeerRefuses(t *testing.T) {
 	})
 }
 
-func TestLineLeavesAloneAServerThatRefuses(t *testing.T) {
+func TestQueueLeavesAloneAServerThatRefuses(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})
 		c.dialEach(3)
@@ -272,7 +272,7 @@ func TestLineLeavesAloneAServerThatRefuses(t *testing.T) {
 	})
 }
 
-func TestLinePassesOverAClientThatFitsNoFreeHost(t *testing.T) {
+func TestQueuePassesOverAClientThatFitsNoFreeHost(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 2, control.Constraints{})
 		c.bans = func(host string, client int) bool { return host == "h2" && client == 0 }
@@ -287,7 +287,7 @@ func TestLinePassesOverAClientThatFitsNoFreeHost(t *testing.T) {
 	})
 }
 
-func TestSilentPeerDoesNotSwallowTheLine(t *testing.T) {
+func TestSilentPeerDoesNotSwallowTheQueue(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 2, control.Constraints{})
 		c.dialEach(100)
@@ -359,7 +359,7 @@ func TestInheritedOfferIsNotTakenOffTheRedirects(t *testing.T) {
 	})
 }
 
-// A countingJournal counts how often a SYN joins a line, or returns there.
+// A countingJournal counts how often a SYN joins a queue, or returns there.
 type countingJournal struct{ waits int }
 
 func (j *countingJournal) Note(c *control.Choice) {
@@ -370,7 +370,7 @@ func (j *countingJournal) Note(c *control.Choice) {
 
 func (*countingJournal) NoteLost(uint64) {}
 
-func TestFreePlaceDoesNotCallTheWholeLine(t *testing.T) {
+func TestFreePlaceDoesNotCallTheWholeQueue(t *testing.T) {
 	journal := new(countingJournal)
 	c := newBurst(handshake{newFixture(t, dpr.Config{Control: control.Config{Journal: journal}}), client, vip}, 2, control.Constraints{})
 	c.bans = func(host string, _ int) bool { return host == "h2" }
