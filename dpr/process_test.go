@@ -53,7 +53,7 @@ func TestNoTurnOfAFlowAllocates(t *testing.T) {
 		frontend   netip.AddrPort
 		turns      []turn
 	}{
-		{"redirected and supervised", "h2", vip, []turn{
+		{"redirected and intercepted", "h2", vip, []turn{
 			{name: "SYN", flags: syn},
 			{name: "retransmitted SYN", flags: syn},
 			{name: "SYN-ACK", isReply: true, via: "h2", flags: syn | ack, seq: 500, ack: 1},

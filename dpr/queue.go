@@ -127,7 +127,7 @@ func (o *opener) onTurn(p *Packet, j *job, a *assignment, hs *handshake.Slot) {
 		o.dispatchSYN(p, j, hs, a, host, false)
 		return
 	}
-	// A retry is supervised: a silent peer then returns the SYN soon, and a reply stands for the lost invitation. The
+	// A retry is intercepted: a silent peer then returns the SYN soon, and a reply stands for the lost invitation. The
 	// price is that this one connection stays relayed.
 	if peer, isRetry := o.handshakes.TakeRetry(queue); isRetry && o.mayRetry(j, queue, peer) {
 		o.dispatchSYN(p, j, hs, a, peer, true)

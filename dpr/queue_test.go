@@ -303,7 +303,7 @@ func TestSilentPeerDoesNotSwallowTheQueue(t *testing.T) {
 func TestLateRefusalDoesNotMoveAConnection(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.requireForward(h.send(syn, 1000, 0), "h2")
-		if h.from.Addr().Is6() { // The ACK of a supervised handshake frees its slot.
+		if h.from.Addr().Is6() { // The ACK of an intercepted handshake frees its slot.
 			h.requireForward(h.send(syn, 1000, 0), "h2")
 		}
 		h.requireForward(h.send(ack, 1001, 78), "h2") // h2 has accepted a second copy of the SYN.
