@@ -60,7 +60,7 @@ func (c *claims) addAll() {
 // describeClaim returns the Claim that describes an entry's flow to the kernel. The caller has locked the entry's shard.
 func (t *trackedFlows) describeClaim(entry *flowtable.Entry) control.Claim {
 	start := flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()}
-	return t.view.Load().claimOf(&entry.Key, t.Twin(entry), &start)
+	return t.view.Load().claimOf(&entry.Key, t.SecondKey(entry), &start)
 }
 
 func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) control.Claim {

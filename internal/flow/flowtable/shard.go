@@ -101,8 +101,8 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 	}
 	i := s.allocate()
 	e := &s.entries[i]
-	if start.Twin != nil {
-		s.table.slab.twins[i].store(start.Twin)
+	if start.SecondKey != nil {
+		s.table.slab.secondKeys[i].store(start.SecondKey)
 	}
 	e.fill(k, now, start)
 	s.addLink(i, e, h)

@@ -18,18 +18,18 @@ const largeSlab = 16 * hugePage
 // A slab is the memory of all shards: an anonymous mapping, whose pages the kernel
 // provides, filled with zeros, when they are first used.
 type slab struct {
-	entries []Entry
-	buckets []bucket
-	twins   []Key
-	mapping []byte
+	entries    []Entry
+	buckets    []bucket
+	secondKeys []Key
+	mapping    []byte
 }
 
 // newSlab maps entries and buckets together, aligned to a huge page, to reduce TLB misses.
 // It does not use MAP_NORESERVE: if the administrator forbids overcommitment, a table that
 // does not fit should fail at the start, not under load.
 func newSlab(entries, buckets int, sparse bool) (slab, error) {
-	twinsAt := buckets*bucketSize + entries*entrySize
-	size := twinsAt + entries*keySize
+	secondKeysAt := buckets*bucketSize + entries*entrySize
+	size := secondKeysAt + entries*keySize
 	size += 2*hugePage - size%hugePage
 	m, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
@@ -42,10 +42,10 @@ func newSlab(entries, buckets int, sparse bool) (slab, error) {
 	_ = unix.Madvise(m, advice) // It fails if the kernel has no huge pages.
 	start := m[-uintptr(unsafe.Pointer(&m[0]))%hugePage:]
 	return slab{
-		buckets: unsafe.Slice((*bucket)(unsafe.Pointer(&start[0])), buckets),
-		entries: unsafe.Slice((*Entry)(unsafe.Pointer(&start[buckets*bucketSize])), entries),
-		twins:   unsafe.Slice((*Key)(unsafe.Pointer(&start[twinsAt])), entries),
-		mapping: m,
+		buckets:    unsafe.Slice((*bucket)(unsafe.Pointer(&start[0])), buckets),
+		entries:    unsafe.Slice((*Entry)(unsafe.Pointer(&start[buckets*bucketSize])), entries),
+		secondKeys: unsafe.Slice((*Key)(unsafe.Pointer(&start[secondKeysAt])), entries),
+		mapping:    m,
 	}, nil
 }
 

@@ -6,14 +6,14 @@ package flowtable
 // not scan them. The race detector also needs this version, since it sees only Go's own
 // memory.
 type slab struct {
-	entries []Entry
-	buckets []bucket
-	twins   []Key // each entry's second key, if it has one
+	entries    []Entry
+	buckets    []bucket
+	secondKeys []Key // each entry's second key, if it has one
 }
 
 // newSlab allocates on Go's heap. It ignores sparse, which matters only for mapped memory.
 func newSlab(entries, buckets int, sparse bool) (slab, error) {
-	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets), twins: make([]Key, entries)}, nil
+	return slab{entries: make([]Entry, entries), buckets: make([]bucket, buckets), secondKeys: make([]Key, entries)}, nil
 }
 
 // release leaves the memory to the garbage collector.

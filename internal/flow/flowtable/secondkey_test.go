@@ -6,26 +6,28 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Each entry has its own twin, from its insertion to its removal, also in a slot that was another's.
-func TestTwins(t *testing.T) {
+// Each entry has its own second key, from its insertion to its removal, also in a slot that was another's.
+func TestSecondKeys(t *testing.T) {
 	const flows = 100
 	var table *Table
 	removed := 0
 	table = newTable(t, Config{MaxFlows: flows, Shards: 1, Evict: []Class{closed}, OnRemove: func(e *Entry, _ Cause) {
-		require.Equal(t, key(-int(e.Key.Client[1])), *table.Twin(e))
+		require.Equal(t, key(-int(e.Key.Client[1])), *table.SecondKey(e))
 		removed++
 	}})
 	for n := range 3 * flows {
-		k, twin := key(n), key(-n)
-		with(table, k, func(s *Shard, _ *Entry) { require.NotNil(t, s.Insert(&k, table.Hash(&k), 0, &Start{Twin: &twin})) })
+		k, second := key(n), key(-n)
+		with(table, k, func(s *Shard, _ *Entry) {
+			require.NotNil(t, s.Insert(&k, table.Hash(&k), 0, &Start{SecondKey: &second}))
+		})
 
 		hint, line := make([]uint32, 1), make([]uint32, 1)
 		table.Prefetch([]uint64{table.Hash(&k)}, hint)
-		table.PrefetchTwins(hint, line)
+		table.PrefetchSecondKeys(hint, line)
 		if e := table.Entry(hint[0]); e.Key == k { // a hint may be wrong
 			var loaded Key
-			loaded.Load(table.Twin(e))
-			require.Equal(t, twin, loaded)
+			loaded.Load(table.SecondKey(e))
+			require.Equal(t, second, loaded)
 		}
 	}
 	require.Equal(t, 2*flows, removed)
