@@ -27,9 +27,8 @@ func TestFirstFragmentReleasesOnlyItsOwn(t *testing.T) {
 	b.send(secondA, secondB)
 	for _, first := range [][]byte{firstA, firstB} {
 		b.send(first, first) // the network may duplicate it
-		got := b.takeDeferred()
-		require.Len(t, got, 1)
-		require.Equal(t, first[4:6], got[0].Bytes()[4:6], "the identification")
+		got := b.only(b.takeDeferred())
+		require.Equal(t, first[4:6], got.Bytes()[4:6], "the identification")
 	}
 }
 
@@ -183,10 +182,9 @@ func TestLaterFragmentsAlone(t *testing.T) {
 	b.advance(time.Second - time.Millisecond)
 	require.Empty(t, b.takeDeferred())
 	b.advance(time.Millisecond)
-	late := b.takeDeferred()
-	require.Len(t, late, 1)
-	require.Equal(t, dpr.ToStack, late[0].Verdict)
-	require.Equal(t, frags[1], late[0].Bytes())
+	late := b.only(b.takeDeferred())
+	require.Equal(t, dpr.ToStack, late.Verdict)
+	require.Equal(t, frags[1], late.Bytes())
 	require.EqualValues(t, 1, b.Stats().Drops["fragment-lost"])
 	require.Zero(t, b.DeferredCounts())
 }
@@ -228,9 +226,7 @@ func TestFragmentsFromAPeer(t *testing.T) {
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
 	require.Equal(t, dpr.ToEngine, b.fromPeer("h2", frags[1]).Verdict)
 	require.Equal(t, dpr.ToStack, b.fromPeer("h2", frags[0]).Verdict)
-	late := b.takeDeferred()
-	require.Len(t, late, 1)
-	require.Equal(t, dpr.ToStack, late[0].Verdict)
+	require.Equal(t, dpr.ToStack, b.only(b.takeDeferred()).Verdict)
 }
 
 func TestFragmentsServedHere(t *testing.T) {

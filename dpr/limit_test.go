@@ -276,10 +276,9 @@ func TestHostWithOffloadRefusesAndInvitesByItsOwnAddress(t *testing.T) {
 		require.Empty(t, c.takeDeferred())
 
 		kernel.free()
-		sent := c.takeDeferred()
-		require.Len(t, sent, 1)
-		c.requireForward(sent[0], "h2")
-		require.Equal(t, dpr.FlowKey{Client: dialled, Frontend: netip.AddrPortFrom(ownAddrs[i], 0)}, endsIn(sent[0]))
+		sent := c.only(c.takeDeferred())
+		c.requireForward(sent, "h2")
+		require.Equal(t, dpr.FlowKey{Client: dialled, Frontend: netip.AddrPortFrom(ownAddrs[i], 0)}, endsIn(sent))
 	}
 }
 

@@ -2,4 +2,6 @@
 
 package dpr_test
 
-const raceDetector = false
+import "testing"
+
+func skipUnderRaceDetector(*testing.T) {}

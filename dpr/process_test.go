@@ -40,9 +40,7 @@ func (tn turn) packet(b *fixture, from, to netip.AddrPort) dpr.Packet {
 
 // A pointer that passes an interface moves its target to the heap, which no reader of the code sees.
 func TestNoTurnOfAFlowAllocates(t *testing.T) {
-	if raceDetector {
-		t.Skip("sync.Pool allocates at random under the race detector")
-	}
+	skipUnderRaceDetector(t)
 	stores := map[string]func() control.Config{
 		"table":     func() control.Config { return control.Config{} },
 		"steered":   func() control.Config { return control.Config{QueryPeers: true, Steering: new(fakeSteering)} },

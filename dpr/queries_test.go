@@ -50,7 +50,7 @@ func (c *queryFixture) run(d time.Duration) {
 func clientPort(port int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(port)) }
 
 // warmUpPeer lets h2 respond to a query, so that the engine knows that it is responsive.
-func (c *queryFixture) warmUpPeer() {
+func (c *queryFixture) warmUpPeer() *queryFixture {
 	from := clientPort(9)
 	c.sockets[from] = control.SocketOpen
 	c.fromNetwork(tcpFrom(from, syn, 1, 0))
@@ -60,6 +60,15 @@ func (c *queryFixture) warmUpPeer() {
 	require.Zero(c.t, c.countFlows())
 	require.Zero(c.t, c.openFlows("h2", "web"))
 	c.queried = 0
+	return c
+}
+
+// establish gives the client a connection that h2 has confirmed. It sends the number 1001 next.
+func (c *queryFixture) establish() {
+	c.sockets[client] = control.SocketOpen
+	c.fromNetwork(tcp(syn, 1000, 0))
+	c.fromNetwork(tcp(ack, 1001, 0))
+	c.run(2 * time.Second)
 }
 
 func (c *queryFixture) state(from netip.AddrPort) string {
@@ -73,8 +82,7 @@ func (c *queryFixture) state(from netip.AddrPort) string {
 
 func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
-		c := newQueryFixture(t, dpr.Config{})
-		c.warmUpPeer()
+		c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 		c.sockets[from] = control.SocketOpen
 		c.fromNetwork(tcpFrom(from, syn, 1000, 0))
 		c.requireForward(c.fromNetwork(tcpFrom(from, ack, 1001, 0)), "h2")
@@ -101,8 +109,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 // busy, it lives even without confirmation.
 func TestBusyFlowIsConfirmed(t *testing.T) {
 	for _, socket := range []control.SocketState{control.SocketOpen, control.SocketOpening} {
-		c := newQueryFixture(t, dpr.Config{})
-		c.warmUpPeer()
+		c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 		c.sockets[client] = socket
 		c.fromNetwork(tcpFrom(client, syn, 1000, 0))
 		for range 1500 { // five minutes
@@ -123,8 +130,7 @@ func TestBusyFlowIsConfirmed(t *testing.T) {
 
 // A busy flow that has ended does not come back if its peer then falls silent.
 func TestBusyFlowEndsThoughThePeerIsUnresponsive(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	c.unresponsive = true
 	c.fromNetwork(tcpFrom(client, syn, 1000, 0))
 	c.fromNetwork(tcpFrom(client, ack, 1001, 0))
@@ -140,8 +146,7 @@ func TestBusyFlowEndsThoughThePeerIsUnresponsive(t *testing.T) {
 }
 
 func TestBusyFlowOfAnUnresponsivePeer(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	c.unresponsive = true
 	c.fromNetwork(tcpFrom(client, syn, 1000, 0))
 	for range 100 {
@@ -166,8 +171,7 @@ func TestRefusedConnectionLeavesAtOnce(t *testing.T) {
 }
 
 func TestUnconfirmedFlowLivesOneMinute(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	c.sockets[client] = control.SocketOpening // the handshake never ends
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
@@ -193,8 +197,7 @@ func TestFlowReportedGoneComesBack(t *testing.T) {
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
-			c := newQueryFixture(t, dpr.Config{})
-			c.warmUpPeer()
+			c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 			for _, p := range tt.before {
 				c.fromNetwork(p)
 			}
@@ -249,8 +252,7 @@ func TestUnresponsivePeer(t *testing.T) {
 
 // Half of the responses get lost.
 func TestConfirmationSurvivesLoss(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	const flows = 200
 	for n := range flows {
 		from := clientPort(1000 + n)
@@ -274,8 +276,7 @@ func TestConfirmationSurvivesLoss(t *testing.T) {
 // When blind SYNs and ACKs have filled the table with false connections, confirmed ones
 // stay.
 func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{MaxFlows: 1000})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{MaxFlows: 1000}).warmUpPeer()
 	const real = 500
 	for n := range real {
 		from := clientPort(1000 + n)
@@ -304,12 +305,8 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 }
 
 func TestResponsesThatMatchNoFlow(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
-	c.sockets[client] = control.SocketOpen
-	c.fromNetwork(tcp(syn, 1000, 0))
-	c.fromNetwork(tcp(ack, 1001, 0))
-	c.run(2 * time.Second)
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
+	c.establish()
 	q := control.FlowQuery{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}
 	for name, change := range map[string]func(*control.FlowQuery){
 		"another peer's":      func(q *control.FlowQuery) { q.Peer = c.PeerID("h3") },
@@ -401,8 +398,7 @@ func TestAddedFlowWasChosenElsewhere(t *testing.T) {
 // A server ignores a reset that is in the window, but not at its beginning (RFC 5961,
 // section 3.2). So the connection is not forgotten, however silent it is.
 func TestResetThatTheServerIgnores(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.warmUpPeer()
+	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	c.sockets[client] = control.SocketOpen
 	c.fromNetwork(tcpFrom(client, syn, 1000, 0))
 	c.fromNetwork(tcpFrom(client, ack, 1001, 0))

@@ -307,7 +307,7 @@ func TestLateRefusalDoesNotMoveAConnection(t *testing.T) {
 			h.requireForward(h.send(syn, 1000, 0), "h2")
 		}
 		h.requireForward(h.send(ack, 1001, 78), "h2") // h2 has accepted a second copy of the SYN.
-		require.Equal(t, dpr.Drop, h.fromPeer("h2", refusalOf(dpr.FlowKey{Client: h.from, Frontend: h.to}, 1000, fullUrgent)).Verdict)
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", refusalOf(h.flowKey(), 1000, fullUrgent)).Verdict)
 		require.Empty(t, h.after(time.Second))
 		h.requireForward(h.send(ack, 1001, 78), "h2")
 	})
@@ -332,8 +332,7 @@ func TestSilentPeerIsLeftAloneThoughTheNextRefuses(t *testing.T) {
 	for name, isBanned := range map[string]bool{"as full": false, "for another reason": true} {
 		t.Run(name, func(t *testing.T) {
 			c := newBurst(handshake{newFixture(t, dpr.Config{}), client, vip}, 2, control.Constraints{})
-			hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local | lb.Draining}, {ID: "h2", Weight: 1}, {ID: "h3", Weight: 1}}
-			require.NoError(t, c.Control().Placement.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, nil, c.now))
+			c.setFlags(map[string]lb.Flags{"h1": lb.Draining})
 			c.silent = "h2"
 			c.bans = func(string, int) bool { return isBanned }
 			c.dial(0)
@@ -350,7 +349,7 @@ func TestSilentPeerIsLeftAloneThoughTheNextRefuses(t *testing.T) {
 func TestInheritedOfferIsNotTakenOffTheRedirects(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})
-		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
+		ends := h.flowKey()
 		require.True(t, c.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: ends, Peer: "h2", State: flowstate.Embryonic}, c.now))
 		c.dial(0)
 		c.free("h2", 1)

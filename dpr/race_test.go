@@ -2,5 +2,6 @@
 
 package dpr_test
 
-// Under the race detector sync.Pool drops items at random, so allocations mean nothing.
-const raceDetector = true
+import "testing"
+
+func skipUnderRaceDetector(t *testing.T) { t.Skip("sync.Pool allocates at random") }

@@ -99,9 +99,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 
 		gsoPacket := packet(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 20_000), DF: true, Checksum: dprtest.ChecksumPartial}))
 		gsoPacket.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, Size: 1300}
-		pkts := []dpr.Packet{gsoPacket}
-		b.Process(pkts, b.now)
-		require.Equal(t, dpr.ToPeer, pkts[0].Verdict, "its segments fit")
+		require.Equal(t, dpr.ToPeer, b.process(gsoPacket).Verdict, "its segments fit")
 	})
 	b := newServingHost(t)
 	first := b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 3000), ID: 1}))
@@ -125,8 +123,7 @@ func TestEntryHostTransmitsReplies(t *testing.T) {
 			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("reply"), TTL: 63}),
 		} {
 			p := b.fromPeer("h2", reply)
-			require.Equal(t, dpr.ToNetwork, p.Verdict)
-			require.NoError(t, dprtest.Check(p.Bytes()))
+			requireTransmitted(t, p)
 			require.Equal(t, byte(62), hopLimit(p.Bytes()))
 			require.Equal(t, dpr.Drop, b.fromPeer("h3", reply).Verdict, "of a peer that does not serve it")
 			require.Equal(t, dpr.ToNetwork, b.fromNetwork(reply).Verdict, "from the network")
@@ -215,8 +212,7 @@ func TestFragmentsOfReplies(t *testing.T) {
 			for _, i := range order {
 				for _, p := range append([]dpr.Packet{b.fromPeer("h2", frags[i])}, b.takeDeferred()...) {
 					if p.Verdict != dpr.ToEngine {
-						require.Equal(t, dpr.ToNetwork, p.Verdict)
-						require.NoError(t, dprtest.Check(p.Bytes()))
+						requireTransmitted(t, p)
 						sent++
 					}
 				}
@@ -270,8 +266,7 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", refused).Verdict, "of no flow")
 		b.fromNetwork(request)
 		p := b.fromPeer("h2", refused)
-		require.Equal(t, dpr.ToNetwork, p.Verdict)
-		require.NoError(t, dprtest.Check(p.Bytes()))
+		requireTransmitted(t, p)
 		require.Equal(t, dpr.Drop, b.fromPeer("h3", refused).Verdict)
 		require.EqualValues(t, 2, b.Stats().Drops["unsolicited"])
 

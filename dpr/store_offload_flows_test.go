@@ -280,7 +280,7 @@ func TestOffloadedFlowStaysInTheKernelWhileItMoves(t *testing.T) {
 			require.EqualValues(h.t, 1, h.Stats().Redispatched)
 		}, "h2"},
 		"to the peer that lists it": {func(h handshake) {
-			f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: h.from, Frontend: h.to}, Peer: "h3"}
+			f := dpr.Flow{Proto: dpr.TCP, FlowKey: h.flowKey(), Peer: "h3"}
 			require.True(h.t, h.AddFlow(f, h.now))
 		}, "h3"},
 	} {
@@ -313,8 +313,7 @@ func TestSYNBehindTheACKDoesNotMoveARedispatchedFlow(t *testing.T) {
 	c := newOffloadFixture(t)
 	h := handshake{c.fixture, client, vip}
 	ends := dpr.FlowKey{Client: client, Frontend: vip}
-	h.send(syn, 1000, 0)
-	h.send(syn, 1000, 0)
+	h.beginInterception()
 	h.after(160 * time.Millisecond)
 	require.EqualValues(t, 1, c.Stats().Redispatched)
 	c.kernel.answered = client

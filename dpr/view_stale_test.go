@@ -24,12 +24,18 @@ func TestFlowYoungerThanTheBatch(t *testing.T) {
 	b.requireForward(pkts[0], "h3")
 }
 
+// beginBatchBeforeH2 begins a batch whose view lacks the peer h2, and returns what processes its packets.
+func (b *fixture) beginBatchBeforeH2() func([]dpr.Packet) {
+	require.NoError(b.t, b.Control().SetPeers(nil))
+	late := b.BeginProcess(b.now)
+	require.NoError(b.t, b.Control().SetPeers([]dpr.Peer{{Name: "h2"}}))
+	return late
+}
+
 // The SYN is served here, so the rest of its connection must not go to the new peer.
 func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
 	b := newFixture(t, small)
-	require.NoError(t, b.Control().SetPeers(nil))
-	late := b.BeginProcess(b.now)
-	require.NoError(t, b.Control().SetPeers([]dpr.Peer{{Name: "h2"}}))
+	late := b.beginBatchBeforeH2()
 	pkts := []dpr.Packet{packet(tcp(syn, 0, 0))}
 	late(pkts)
 	require.Equal(t, dpr.ToStack, pkts[0].Verdict)
@@ -38,9 +44,7 @@ func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
 
 func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
 	b := newFixture(t, small)
-	require.NoError(t, b.Control().SetPeers(nil))
-	late := b.BeginProcess(b.now)
-	require.NoError(t, b.Control().SetPeers([]dpr.Peer{{Name: "h2"}}))
+	late := b.beginBatchBeforeH2()
 	b.connect()
 	reset := packet(dprtest.TCP(vip, client, dprtest.Options{Flags: rst}))
 	reset.From = b.PeerID("h2")
@@ -51,9 +55,7 @@ func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
 
 func TestDatagramYoungerThanTheBatch(t *testing.T) {
 	b := newFixture(t, small)
-	require.NoError(t, b.Control().SetPeers(nil))
-	late := b.BeginProcess(b.now)
-	require.NoError(t, b.Control().SetPeers([]dpr.Peer{{Name: "h2"}}))
+	late := b.beginBatchBeforeH2()
 	first, second := twoFragments(client, dns, 1)
 	b.send(first)
 	pkts := []dpr.Packet{packet(second)}
