@@ -4,7 +4,6 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/flowstate"
@@ -30,9 +29,9 @@ type Askers struct {
 	// Wake is signalled whenever Due becomes earlier.
 	Wake chan struct{}
 
-	due  atomic.Int64
-	mu   sync.Mutex
-	list []Asker
+	alarm // for Take
+	mu    sync.Mutex
+	list  []Asker
 }
 
 // Add puts a host at the end of the list. One that waits for that service already keeps its position.
@@ -59,15 +58,6 @@ func (as *Askers) schedule(due time.Duration) {
 func (as *Askers) Hurry() {
 	as.due.Store(1)
 	cadence.Signal(as.Wake)
-}
-
-// Due returns when Take is to be called, or 0 for not before the next Add or Hurry.
-func (as *Askers) Due() time.Duration { return time.Duration(as.due.Load()) }
-
-// IsDue reports whether Take is to be called.
-func (as *Askers) IsDue(now time.Duration) bool {
-	due := as.Due()
-	return due != 0 && due <= now
 }
 
 // Take removes the first asker of each service that has a free place, and appends it to taken. If awaitPlace returns false,
