@@ -53,7 +53,7 @@ func (w *AliasWarning) Update(reported, filtered map[string]reports.Member, log 
 // FilterPeers returns the peers whose node address and port are usable from this host. Each peer's Frontends are
 // reduced to the addresses from which this host may reply on that peer's behalf, which excludes this host's own
 // frontends. FilterPeers does not change reported. After an error, the Frontends in the result are not filtered.
-func (c *Config) FilterPeers(facts network.Stack, reported map[string]reports.Member, log *slog.Logger) (map[string]reports.Member, error) {
+func (c *Config) FilterPeers(facts network.Addrs, reported map[string]reports.Member, log *slog.Logger) (map[string]reports.Member, error) {
 	peers := make(map[string]reports.Member, len(reported))
 	for id, m := range reported {
 		if why := c.whyInvalidPeer(&m); why != "" {
@@ -87,7 +87,7 @@ func (c *Config) logSharedFrontends(peers map[string]reports.Member, log *slog.L
 
 // limitAliases reduces each peer's Frontends in peers to the addresses that this host may reply from on that peer's
 // behalf. It removes those beyond aliasesPerPeer, those that overlap this host's own frontends, and the invalid ones.
-func (c *Config) limitAliases(facts network.Stack, peers map[string]reports.Member, log *slog.Logger) error {
+func (c *Config) limitAliases(facts network.Addrs, peers map[string]reports.Member, log *slog.Logger) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
@@ -144,7 +144,7 @@ func (c *Config) whyInvalidPeer(m *reports.Member) string {
 
 // whyInvalidAlias returns why this host must not reply from a peer's address, or "" if it may. The peer's node
 // address has already been verified.
-func (c *Config) whyInvalidAlias(facts network.Stack, m *reports.Member, a netip.Addr) string {
+func (c *Config) whyInvalidAlias(facts network.Addrs, m *reports.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():
 		return "no client can dial it"

@@ -11,14 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // onNetwork is the kernel of a host that is on a network and has the given addresses.
 type onNetwork struct {
-	datapathtest.Idle
+	network.NopStack
 	netip.Prefix
 	own []netip.Addr
 }
@@ -88,13 +87,13 @@ func TestInvalidPeersAreFiltered(t *testing.T) {
 	} {
 		reported[at] = reports.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
-	peers, err := cfg.FilterPeers(datapathtest.Idle{}, reported, slog.New(slog.DiscardHandler))
+	peers, err := cfg.FilterPeers(network.NopStack{}, reported, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }
 
 // logOfFilter returns what host "a" logs about a peer "b" with these frontends.
-func logOfFilter(t *testing.T, link network.Stack, frontends ...string) string {
+func logOfFilter(t *testing.T, link network.Addrs, frontends ...string) string {
 	node, b := netip.MustParseAddrPort("192.0.2.1:6080"), reports.Member{ID: "b", Node: netip.MustParseAddrPort("192.0.2.2:6080")}
 	for _, a := range frontends {
 		b.Frontends = append(b.Frontends, netip.MustParseAddr(a))
@@ -111,7 +110,7 @@ func TestFirstProblemOfAnAliasIsLogged(t *testing.T) {
 }
 
 func TestSharedAddressIsLogged(t *testing.T) {
-	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, logOfFilter(t, datapathtest.Idle{}, "192.0.2.1", "192.0.2.2", "192.0.2.2"))
+	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, logOfFilter(t, network.NopStack{}, "192.0.2.1", "192.0.2.2", "192.0.2.2"))
 }
 
 func TestLimitOfAddressesIsLoggedOnce(t *testing.T) {
@@ -140,7 +139,7 @@ func TestLimitOfAddressesIsLoggedOnce(t *testing.T) {
 			}
 			reported[m.ID] = m
 		}
-		peers, err := cfg.FilterPeers(datapathtest.Idle{}, reported, log)
+		peers, err := cfg.FilterPeers(network.NopStack{}, reported, log)
 		require.NoError(t, err)
 		warning.Update(reported, peers, log)
 		kept := 0

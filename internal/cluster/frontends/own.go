@@ -43,7 +43,7 @@ type Own struct {
 
 // Next finds out which addresses of a configuration this host has now, and logs losses. It returns o itself if nothing
 // has changed.
-func (o *Own) Next(cfg Config, link network.Stack, log *slog.Logger) *Own {
+func (o *Own) Next(cfg Config, link network.Addrs, log *slog.Logger) *Own {
 	configured := sortUnique(append(cfg.Addrs(), cfg.Node.Addr()))
 	now := &Own{Config: cfg, Lost: link.MissingAddrs(configured)}
 	for _, a := range configured {

@@ -29,7 +29,7 @@ type caller struct {
 	log     *slog.Logger
 	state   latest[loopState]
 	engine  *dpr.Engine
-	network network.Stack
+	network network.Gateways
 	table   *reports.Table
 	channel *rpc.Channel
 	flows   *flowsync.Syncer

@@ -25,7 +25,7 @@ import (
 // other parts, and carries out what follows from its output, apart from the wiring.
 type membership struct {
 	engine  *dpr.Engine
-	network network.Stack
+	network network.Proxy
 	table   *reports.Table
 	channel *rpc.Channel
 	flows   *flowsync.Syncer

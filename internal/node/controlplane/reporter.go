@@ -34,7 +34,7 @@ type reporter struct {
 	log             *slog.Logger
 	engine          *dpr.Engine
 	datapath        datapath.Datapath
-	network         network.Stack
+	network         network.Addrs
 	table           *reports.Table
 	notifier        *notices.Notifier
 	monitor         *checks.Monitor

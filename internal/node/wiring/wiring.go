@@ -27,12 +27,18 @@ import (
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
+// A Network says which addresses peers may have, and how long the packets to them may be.
+type Network interface {
+	network.Addrs
+	RouteMTU(to netip.Addr) int
+}
+
 // Config has the parts that a Wiring sets up or consults.
 type Config struct {
 	Engine   *dpr.Engine
 	Datapath datapath.Datapath
 	Tunnel   dpr.PeerSetter
-	Network  network.Stack
+	Network  Network
 	Flows    *flowsync.Syncer
 	Prober   *probe.Prober
 	Notifier *notices.Notifier
