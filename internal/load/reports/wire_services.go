@@ -1,0 +1,231 @@
+package reports
+
+import (
+	"encoding/binary"
+	"math"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+// serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
+// flags.
+const serviceLen = 4 + 4 + 2 + 1
+
+// The flags of a service.
+const (
+	flagHealthy   = 1 << 0
+	flagFull      = 1 << 1
+	flagSlow      = 1 << 2
+	flagBridged   = 1 << 5
+	flagUnchecked = 1 << 6
+	flagDraining  = 1 << 7
+
+	// Bits 3 and 4 hold ConnStats.Ejection.
+	ejectionShift = 3
+	ejectionMask  = 0b11
+)
+
+// uptimeLen is the length of one quantity: the milliseconds since the host began to accept a service's connections.
+const uptimeLen = 2
+
+// appendServices appends the services, and their Uptime if any is known.
+func (r *Report) appendServices(b []byte) []byte {
+	var services, uptimes []byte
+	anyUptime := false
+	for _, s := range r.Services {
+		services = appendService(services, s)
+		uptimes = binary.BigEndian.AppendUint16(uptimes, encodeTime(s.Uptime, time.Millisecond))
+		anyUptime = anyUptime || s.Uptime > 0
+	}
+	b = appendList(b, fieldServices, services, serviceLen)
+	if anyUptime {
+		b = appendList(b, fieldUptime, uptimes, uptimeLen)
+	}
+	return b
+}
+
+func appendService(b []byte, s ServiceReport) []byte {
+	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
+	b = binary.BigEndian.AppendUint32(b, s.Conns)
+	b = binary.BigEndian.AppendUint16(b, s.Weight)
+	flags := (s.ConnStats.Ejection & ejectionMask) << ejectionShift
+	if s.Healthy {
+		flags |= flagHealthy
+	}
+	if s.Full {
+		flags |= flagFull
+	}
+	if s.Draining {
+		flags |= flagDraining
+	}
+	if s.Bridged {
+		flags |= flagBridged
+	}
+	if s.Slow {
+		flags |= flagSlow
+	}
+	if s.Unchecked {
+		flags |= flagUnchecked
+	}
+	return append(b, flags)
+}
+
+func (r *Report) parseServices(v []byte) bool {
+	for ; len(v) >= serviceLen; v = v[serviceLen:] {
+		flags := v[10]
+		r.Services = append(r.Services, ServiceReport{
+			ID:        ServiceID(binary.BigEndian.Uint32(v)),
+			Conns:     binary.BigEndian.Uint32(v[4:]),
+			Weight:    binary.BigEndian.Uint16(v[8:]),
+			Healthy:   flags&flagHealthy != 0,
+			ConnStats: ConnStats{Ejection: (flags >> ejectionShift) & ejectionMask},
+			Slow:      flags&flagSlow != 0,
+			Unchecked: flags&flagUnchecked != 0,
+			Full:      flags&flagFull != 0,
+			Bridged:   flags&flagBridged != 0,
+			Draining:  flags&flagDraining != 0,
+		})
+	}
+	return len(v) == 0
+}
+
+// parseUptimes reads the services' Uptime. It is present for all services or for none.
+func (r *Report) parseUptimes(v []byte) bool {
+	if len(v) == 0 {
+		return true
+	}
+	if len(v) != uptimeLen*len(r.Services) {
+		return false
+	}
+	for i := range r.Services {
+		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*uptimeLen:]), time.Millisecond)
+	}
+	return true
+}
+
+// connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
+const connStatsLen = 2 + 2
+
+// maxResponseBytes limits a decoded ConnStats.ResponseBytes. It fits a uint32, and is encoded again without rounding.
+const maxResponseBytes = 1 << 31
+
+// appendConnStats appends the services' ConnStats, if any are known.
+func (r *Report) appendConnStats(b []byte) []byte {
+	hasStats := func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }
+	if !slices.ContainsFunc(r.Services, hasStats) {
+		return b
+	}
+	var list []byte
+	for _, s := range r.Services {
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.ConnStats.Duration, time.Microsecond))
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.ConnStats.ResponseBytes)))
+	}
+	return appendList(b, fieldConnStats, list, connStatsLen)
+}
+
+// parseConnStats reads the services' ConnStats. They are present for all services or for none.
+func (r *Report) parseConnStats(v []byte) bool {
+	if len(v) != connStatsLen*len(r.Services) {
+		return len(v) == 0
+	}
+	for i := range r.Services {
+		c := &r.Services[i].ConnStats
+		w := v[i*connStatsLen:]
+		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
+		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), maxResponseBytes))
+	}
+	return true
+}
+
+// waitLen is the length of a service's Rate and MeanWait, in bytes. Each is a quantity. MeanWait is in microseconds.
+const waitLen = 2 + 2
+
+// A Rate is sent as the number of connections in rateSeconds, so that a low rate is not rounded to 0.
+const rateSeconds = 1000
+
+// appendWaits appends the services' Rate and MeanWait, unless all are 0, as on an idle host.
+func (r *Report) appendWaits(b []byte) []byte {
+	list := make([]byte, 0, MaxServices*waitLen)
+	for _, s := range r.Services {
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(math.Round(s.Rate*rateSeconds))))
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.MeanWait, time.Microsecond))
+	}
+	if !slices.ContainsFunc(list, func(x byte) bool { return x != 0 }) {
+		return b
+	}
+	return appendList(b, fieldWaits, list, waitLen)
+}
+
+// parseWaits reads the services' Rate and MeanWait. They are present for all services or for none.
+func (r *Report) parseWaits(v []byte) bool {
+	if len(v) != waitLen*len(r.Services) {
+		return len(v) == 0
+	}
+	for i := range r.Services {
+		entry := v[i*waitLen:]
+		r.Services[i].Rate = float64(decodeQuantity(binary.BigEndian.Uint16(entry))) / rateSeconds
+		r.Services[i].MeanWait = decodeTime(binary.BigEndian.Uint16(entry[2:]), time.Microsecond)
+	}
+	return true
+}
+
+// In fieldServiceFrontends, these values take the place of an index if the host does not have the address at present.
+const (
+	absent4 = 0xfe
+	absent6 = 0xff
+)
+
+// appendServiceFrontends appends the services' addresses, if any has some.
+func (r *Report) appendServiceFrontends(b []byte) []byte {
+	hasFrontends := func(s ServiceReport) bool { return len(s.Frontends) > 0 }
+	if !slices.ContainsFunc(r.Services, hasFrontends) {
+		return b
+	}
+	// The indexes refer to the order in which appendFrontends writes the addresses: IPv4 before IPv6.
+	onWire := slices.Clone(r.Frontends)
+	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
+	var list []byte
+	for _, s := range r.Services {
+		list = append(list, byte(len(s.Frontends)))
+		for _, a := range s.Frontends {
+			switch a {
+			case netip.IPv4Unspecified():
+				list = append(list, absent4)
+			case netip.IPv6Unspecified():
+				list = append(list, absent6)
+			default:
+				list = append(list, byte(slices.Index(onWire, a)))
+			}
+		}
+	}
+	return appendList(b, fieldServiceFrontends, list, 1)
+}
+
+// parseServiceFrontends reads the services' addresses. They are present for all services or for none.
+func (r *Report) parseServiceFrontends(v []byte) bool {
+	if len(v) == 0 {
+		return true
+	}
+	for i := range r.Services {
+		if len(v) == 0 || len(v) <= int(v[0]) {
+			return false
+		}
+		s := &r.Services[i]
+		end := 1 + int(v[0])
+		for _, index := range v[1:end] {
+			switch {
+			case index == absent4:
+				s.Frontends = append(s.Frontends, netip.IPv4Unspecified())
+			case index == absent6:
+				s.Frontends = append(s.Frontends, netip.IPv6Unspecified())
+			case int(index) < len(r.Frontends):
+				s.Frontends = append(s.Frontends, r.Frontends[index])
+			default:
+				return false
+			}
+		}
+		v = v[end:]
+	}
+	return len(v) == 0
+}
