@@ -141,9 +141,11 @@ func (c *Log) put(n uint64, made *control.Choice) *entry {
 // find returns the entry of a choice's connection and its number, or nil if the connection is new.
 func (c *Log) find(made *control.Choice) (*entry, uint64) {
 	oldest := c.oldest(len(c.ring))
-	for n, links := *c.head(made), 0; n >= oldest && links < maxLinks; n, links = c.at(n).older, links+1 {
+	n := *c.head(made)
+	for links := 0; n >= oldest && links < maxLinks; links++ {
 		e := c.at(n)
 		if e.Conn != made.Conn || e.ISN != made.ISN {
+			n = e.older
 			continue
 		}
 		lasts := maxHandshake
@@ -208,7 +210,8 @@ func (c *Log) takeView(seen *view, made *control.Choice) {
 		return
 	}
 	head := &c.pickHeads[made.Conn%maxPicks]
-	for n, links := *head, 0; n > 0 && c.lastPick-n < maxPicks && links < maxLinks; links++ {
+	n := *head
+	for links := 0; n > 0 && c.lastPick-n < maxPicks && links < maxLinks; links++ {
 		p := &c.picks[n%maxPicks]
 		if p.conn != made.Conn {
 			n = p.older
@@ -243,8 +246,9 @@ func (c *Log) revise(e *entry, n uint64, made *control.Choice) {
 	age := made.At.Sub(e.At)
 	isLate := toMicroseconds(age) < e.revised
 	isSameHost := e.Reason.HasHost() && e.Host == made.Host
-	isOldReport := made.ByOffload && (isLate || isSameHost)
-	if isRepeatedSYN := made.Reason == control.SamePorts || isOldReport; isRepeatedSYN {
+	isOldNews := isLate || isSameHost
+	isOldReport := made.ByOffload && isOldNews
+	if made.Reason == control.SamePorts || isOldReport { // the SYN was retransmitted
 		e.settles = max(e.settles, 2*age+settleTime) // most clients double their pauses
 		return
 	}
@@ -305,10 +309,11 @@ func (c *Log) Recent(matches func(*control.Choice) bool) (list []Record) {
 		list = slices.Grow(list, maxLocked)
 		c.mu.Lock()
 		oldest := c.oldest(Max)
-		for i := 0; i < maxLocked && n >= oldest; i, n = i+1, n-1 {
+		for i := 0; i < maxLocked && n >= oldest; i++ {
 			if made := &c.at(n).Choice; matches(made) {
 				list = append(list, Record{*made, c.views[n%Max]})
 			}
+			n--
 		}
 		hasMore = n >= oldest
 		c.mu.Unlock()
