@@ -183,14 +183,14 @@ func (countingDatapath) Sockets(string) control.Sockets {
 
 // A dialledDevice delivers the SYNs of new clients, until it is closed.
 type dialledDevice struct {
-	nullDevice
+	*datapathtest.NullDevice
 	to   netip.AddrPort
 	port uint16
 }
 
 func (d *dialledDevice) Read(pkts []dpr.Packet) (int, error) {
 	select {
-	case <-d.closed:
+	case <-d.Closed:
 		return 0, os.ErrClosed
 	case <-time.After(10 * time.Millisecond):
 	}
@@ -223,7 +223,7 @@ func TestCloseGivesUpAStuckLocalQuota(t *testing.T) {
 	cfg.Services[0].Policy = lb.PolicyFunc(func(*lb.Snapshot) lb.Picker { return picker })
 	parts.Datapath = countingDatapath{}
 	parts.Network = countingDatapath{}
-	parts.Device = &dialledDevice{nullDevice: parts.Device.(nullDevice), to: netip.AddrPortFrom(cfg.Addr, 80)}
+	parts.Device = &dialledDevice{NullDevice: parts.Device.(*datapathtest.NullDevice), to: netip.AddrPortFrom(cfg.Addr, 80)}
 	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
 	require.NoError(t, err)
 	require.Eventually(t, isStuck.Load, 20*time.Second, 10*time.Millisecond)

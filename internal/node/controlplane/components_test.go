@@ -5,7 +5,6 @@ import (
 	"math"
 	"net"
 	"net/netip"
-	"os"
 	"strings"
 	"syscall"
 	"testing"
@@ -15,7 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
@@ -30,45 +28,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// nullDevice is a tunnel, or any other part, that never receives anything.
-type nullDevice struct{ closed chan struct{} }
-
-func (n nullDevice) Read([]dpr.Packet) (int, error)       { <-n.closed; return 0, os.ErrClosed }
-func (n nullDevice) Write(pkts []dpr.Packet) (int, error) { return len(pkts), nil }
-
-func (n nullDevice) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
-	<-n.closed
-	return 0, netip.AddrPort{}, net.ErrClosed
-}
-func (n nullDevice) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
-
-func (n nullDevice) Accept() (net.Conn, error)               { <-n.closed; return nil, net.ErrClosed }
-func (n nullDevice) Addr() net.Addr                          { return new(net.TCPAddr) }
-func (n nullDevice) SetPeers([]dpr.Peer) error               { return nil }
-func (n nullDevice) HandleMessages(func(dpr.PeerID, []byte)) {}
-func (n nullDevice) WriteMessages([]gue.Message)             {}
-func (n nullDevice) PollMessages() bool                      { return true }
-func (n nullDevice) SetKeys(...string) error                 { return nil }
-func (n nullDevice) Stats() (none gue.Stats)                 { return none }
-func (n nullDevice) dial(context.Context, netip.AddrPort) (net.Conn, error) {
-	return nil, net.ErrClosed
-}
-
-func (n nullDevice) Close() error {
-	select {
-	case <-n.closed:
-	default:
-		close(n.closed)
-	}
-	return nil
-}
+func dialNothing(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }
 
 // shortPeriod is the report period of a node without peers.
 const shortPeriod = 50 * time.Millisecond
 
 // singleNodeParts returns the parts of a node without peers.
 func singleNodeParts() (node.Config, platform.Parts) {
-	n := nullDevice{make(chan struct{})}
+	n := datapathtest.NewNullDevice()
 	return node.Config{
 			ID:       "a",
 			Addr:     netip.MustParseAddr("198.18.0.1"),
@@ -77,7 +44,7 @@ func singleNodeParts() (node.Config, platform.Parts) {
 			Keys:     []string{"00112233445566778899aabbccddeeff"},
 			Period:   shortPeriod,
 		}, platform.Parts{
-			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
+			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: dialNothing,
 		}
 }
 

@@ -22,10 +22,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -166,7 +166,8 @@ func (h *fleetHost) openGossip(c reports.TransportConfig) (reports.Transport, er
 type holdingDatapath struct{ datapath.EngineOnly }
 
 func (h *fleetHost) startRouter() {
-	parts := platform.Parts{Device: newQuietDevice(), Replies: newQuietDevice(), Tunnel: newQuietDevice(), Listener: h.listen(gue.Port), Dial: h.dialControl}
+	quiet := datapathtest.NewNullDevice()
+	parts := platform.Parts{Device: quiet, Replies: quiet, Tunnel: quiet, Listener: h.listen(gue.Port), Dial: h.dialControl}
 	parts.Datapath = new(holdingDatapath)
 	parts.Network = h
 	if !h.fleet.usesGossip {
@@ -297,22 +298,9 @@ func (h *fleetHost) losesDatagram() bool {
 	return h.losses.IntN(lossOneIn) == 0
 }
 
-// A closeSignal is a channel that its Close method closes.
-type closeSignal struct {
-	closed chan struct{}
-	once   sync.Once
-}
-
-func newCloseSignal() *closeSignal { return &closeSignal{closed: make(chan struct{})} }
-
-func (s *closeSignal) Close() error {
-	s.once.Do(func() { close(s.closed) })
-	return nil
-}
-
 // A fleetSocket is a UDP socket.
 type fleetSocket struct {
-	*closeSignal
+	*datapathtest.NullDevice
 	host  *fleetHost
 	addr  netip.AddrPort
 	queue chan fleetDatagram
@@ -324,7 +312,7 @@ type fleetDatagram struct {
 }
 
 func (h *fleetHost) bind(port uint16) *fleetSocket {
-	s := &fleetSocket{newCloseSignal(), h, netip.AddrPortFrom(h.addr, port), make(chan fleetDatagram, 1024)}
+	s := &fleetSocket{datapathtest.NewNullDevice(), h, netip.AddrPortFrom(h.addr, port), make(chan fleetDatagram, 1024)}
 	h.fleet.sockets.Store(s.addr, s)
 	return s
 }
@@ -333,7 +321,7 @@ func (s *fleetSocket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error)
 	select {
 	case d := <-s.queue:
 		return copy(b, d.data), d.from, nil
-	case <-s.closed:
+	case <-s.Closed:
 		return 0, netip.AddrPort{}, net.ErrClosed
 	}
 }
@@ -349,21 +337,3 @@ func (s *fleetSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, erro
 	}
 	return len(b), nil
 }
-
-// A quietDevice is a device or a tunnel that delivers nothing, and discards what it gets.
-type quietDevice struct{ *closeSignal }
-
-func newQuietDevice() quietDevice { return quietDevice{newCloseSignal()} }
-
-func (d quietDevice) Read([]dpr.Packet) (int, error) {
-	<-d.closed
-	return 0, os.ErrClosed
-}
-
-func (quietDevice) Write(p []dpr.Packet) (int, error)       { return len(p), nil }
-func (quietDevice) SetPeers([]dpr.Peer) error               { return nil }
-func (quietDevice) SetKeys(...string) error                 { return nil }
-func (quietDevice) HandleMessages(func(dpr.PeerID, []byte)) {}
-func (quietDevice) WriteMessages([]gue.Message)             {}
-func (quietDevice) PollMessages() bool                      { return true }
-func (quietDevice) Stats() gue.Stats                        { return gue.Stats{} }

@@ -239,7 +239,7 @@ func runScript(t *testing.T, script []byte) {
 	memberControl, hostControl := netip.AddrPortFrom(memberAddr, 6080), netip.AddrPortFrom(fuzzedAddr, 6080)
 	peerListener, hostListener := dprtest.Listen(memberControl), dprtest.Listen(hostControl)
 	var log strings.Builder
-	quiet := nullDevice{make(chan struct{})}
+	quiet := datapathtest.NewNullDevice()
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	key := "00112233445566778899aabbccddeeff"
 	n, err := newRouter(node.Config{

@@ -187,7 +187,7 @@ func (s *fixture) start(t *testing.T, edit func(*spec.Spec)) {
 	}
 	n, err := NewRouter(sp, platform.Parts{
 		Datapath: s, Network: s,
-		Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{datapathtest.NewNullDevice()}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: s.dial, Pinned: true,
 	})
 	require.NoError(t, err)
@@ -547,7 +547,7 @@ func withManyPeers(t testing.TB, peers int) (report func(), jobs map[string]func
 	sp.Logger = slog.New(slog.DiscardHandler)
 	n, err := NewRouter(sp, platform.Parts{DatapathKind: spec.BPF,
 		Datapath: datapathtest.Idle{}, Network: datapathtest.Idle{},
-		Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{datapathtest.NewNullDevice()}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)

@@ -80,10 +80,8 @@ func (s *stub) HasListener(_ dpr.Proto, _ []netip.Addr, ports ...[2]uint16) (boo
 // logged returns what was logged since the last call.
 func (s *stub) logged() string { return string(s.log.Next(s.log.Len())) }
 
-type stubTunnel struct{ platform.Tunnel }
+type stubTunnel struct{ *datapathtest.NullDevice }
 
-func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
-func (stubTunnel) SetKeys(...string) error   { return nil }
 func (stubTunnel) Stats() gue.Stats {
 	return gue.Stats{Sent: 1, Dropped: map[string]uint64{"short": 2}}
 }
@@ -94,7 +92,7 @@ func (s *stub) parts() platform.Parts {
 	system := &replaceableSystem{s}
 	return platform.Parts{
 		Datapath: system, Network: system, DatapathKind: s.kind,
-		Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+		Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{datapathtest.NewNullDevice()}, Reports: new(net.UDPConn),
 		Listener: cmp.Or[net.Listener](s.listener, new(net.TCPListener)),
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if s.dial == nil {
@@ -286,7 +284,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		}
 		n.parts.Tunnel = keylessTunnel{}
 		require.ErrorIs(t, n.loop.prepare(), errors.ErrUnsupported)
-		n.parts.Tunnel = stubTunnel{}
+		n.parts.Tunnel = stubTunnel{datapathtest.NewNullDevice()}
 		first := n.state.Load().spec
 		first.Weight = -1
 		require.ErrorContains(t, n.loop.prepare(), "Weight")
@@ -297,10 +295,6 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		require.Regexp(t, "cannot balance.*no service", s.logged())
 	})
 }
-
-func (stubTunnel) HandleMessages(func(dpr.PeerID, []byte)) {}
-func (stubTunnel) WriteMessages([]gue.Message)             {}
-func (stubTunnel) PollMessages() bool                      { return true }
 
 // A host that has exited cannot be queried, so its last report must show that it has no connections left.
 func TestCountRedirected(t *testing.T) {

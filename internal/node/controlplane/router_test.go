@@ -10,7 +10,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -37,21 +36,17 @@ import (
 
 // A slowDevice is a device and a tunnel where nothing arrives. Its readers take a second to see that it is closed.
 type slowDevice struct {
-	stubTunnel
-	closed  chan struct{}
-	once    sync.Once
+	*datapathtest.NullDevice
 	readers atomic.Int32
 }
 
 func (q *slowDevice) Read([]dpr.Packet) (int, error) {
 	q.readers.Add(1)
 	defer q.readers.Add(-1)
-	<-q.closed
+	<-q.Closed
 	<-time.After(time.Second)
 	return 0, os.ErrClosed
 }
-
-func (q *slowDevice) Close() error { q.once.Do(func() { close(q.closed) }); return nil }
 
 type noReports struct {
 	*reports.Broadcaster
@@ -73,7 +68,7 @@ func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "at once"} {
 		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
-			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.parts, false
+			q, k, h, ended := &slowDevice{NullDevice: datapathtest.NewNullDevice()}, new(heartbeatCounter), &n.parts, false
 			n.useSystem(k)
 			h.Device, h.Tunnel, h.Reports, h.Listener = q, q, nil, dprtest.Listen(netip.AddrPort{})
 			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.firstSpec.Keyring, Listener: h.Listener, Dial: h.Dial, Known: func(netip.Addr) bool { return true }, Handler: http.NewServeMux()})
@@ -266,7 +261,7 @@ func TestACustomTransport(t *testing.T) {
 	require.NoError(t, n.Reload(*n.firstSpec), "a transport has its own targets")
 	n.firstSpec.Transport = loadinfo.Transport(func(reports.TransportConfig) (reports.Transport, error) { return nil, io.EOF })
 	parts := new(stub).parts()
-	idle := &slowDevice{closed: make(chan struct{})}
+	idle := &slowDevice{NullDevice: datapathtest.NewNullDevice()}
 	parts.Device, parts.Tunnel, parts.Reports, parts.Listener = idle, idle, nil, dprtest.Listen(netip.AddrPort{})
 	_, err := NewRouter(*n.firstSpec, parts)
 	require.ErrorIs(t, err, io.EOF)

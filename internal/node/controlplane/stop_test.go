@@ -50,11 +50,11 @@ type (
 		*diary
 	}
 	diaryListener struct {
-		nullDevice
+		*datapathtest.NullDevice
 		*diary
 	}
 	diaryDevice struct {
-		nullDevice
+		*datapathtest.NullDevice
 		datapath *diaryDatapath
 	}
 )
@@ -90,14 +90,14 @@ func (t diaryTransport) Run(ctx context.Context) error {
 
 func (l diaryListener) Close() error {
 	l.after(0, "the control channel ends")
-	return l.nullDevice.Close()
+	return l.NullDevice.Close()
 }
 
 // lastClient is bound by the last packet of a diaryDevice.
 var lastClient = netip.MustParseAddr("203.0.113.77")
 
 func (d diaryDevice) Read([]dpr.Packet) (int, error) {
-	<-d.closed
+	<-d.Closed
 	d.datapath.after(time.Second, "the last packet passes")
 	d.datapath.engine.Control().Bindings.Prove("web", lastClient, time.Now())
 	return 0, os.ErrClosed
@@ -123,8 +123,8 @@ func testOrderOfAStop(t *testing.T, resetTime time.Duration, quicker, slower str
 		cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return diaryTransport{diary: d.diary}, nil }
 		parts.Datapath = d
 		parts.Network = d
-		parts.Listener = diaryListener{nullDevice{make(chan struct{})}, d.diary}
-		parts.Device = diaryDevice{nullDevice{make(chan struct{})}, d}
+		parts.Listener = diaryListener{datapathtest.NewNullDevice(), d.diary}
+		parts.Device = diaryDevice{datapathtest.NewNullDevice(), d}
 		n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
 		require.NoError(t, err)
 		time.Sleep(time.Second)

@@ -17,8 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
@@ -35,9 +34,9 @@ type fakeMachine struct {
 	native.Machine // for its namespace
 
 	mu       sync.Mutex
-	failures []error     // the results of the next attempts; the attempts after them succeed
-	attempts []time.Time // when OpenParts was called
-	device   *idleDevice // that of the latest router
+	failures []error                  // the results of the next attempts; the attempts after them succeed
+	attempts []time.Time              // when OpenParts was called
+	device   *datapathtest.NullDevice // that of the latest router
 }
 
 func (*fakeMachine) IsSimulated() bool     { return true }
@@ -64,7 +63,7 @@ func (m *fakeMachine) OpenParts(sp *spec.Spec, _ *resolve.Cache) (platform.Parts
 	if tun, isGiven := sp.TUN.(*fakeTUN); isGiven && tun.closes.Load() > 0 {
 		return platform.Parts{}, setting.Within("TUN", os.ErrClosed)
 	}
-	m.device = &idleDevice{closed: make(chan struct{})}
+	m.device = datapathtest.NewNullDevice()
 	return platform.Parts{
 		Device: m.device, Replies: m.device, Tunnel: m.device, Reports: m.device,
 		Listener: dprtest.Listen(netip.AddrPort{}), Dial: dialNothing, Lock: sp.TUN,
@@ -87,36 +86,6 @@ func (m *fakeMachine) pauses() (list []time.Duration) {
 	}
 	return list
 }
-
-// An idleDevice is a device, a tunnel and a socket for reports. It receives nothing.
-type idleDevice struct {
-	closed  chan struct{}
-	closing sync.Once
-}
-
-func (d *idleDevice) Read([]dpr.Packet) (int, error) {
-	<-d.closed
-	return 0, os.ErrClosed
-}
-
-func (d *idleDevice) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
-	<-d.closed
-	return 0, netip.AddrPort{}, net.ErrClosed
-}
-
-func (d *idleDevice) Close() error {
-	d.closing.Do(func() { close(d.closed) })
-	return nil
-}
-
-func (*idleDevice) Write(pkts []dpr.Packet) (int, error)                       { return len(pkts), nil }
-func (*idleDevice) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
-func (*idleDevice) SetPeers([]dpr.Peer) error                                  { return nil }
-func (*idleDevice) SetKeys(...string) error                                    { return nil }
-func (*idleDevice) HandleMessages(func(dpr.PeerID, []byte))                    {}
-func (*idleDevice) WriteMessages([]gue.Message)                                {}
-func (*idleDevice) PollMessages() bool                                         { return true }
-func (*idleDevice) Stats() gue.Stats                                           { return gue.Stats{} }
 
 func dialNothing(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }
 
