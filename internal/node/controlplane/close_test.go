@@ -40,6 +40,13 @@ func (m machineWithParts) OpenParts(*spec.Spec, *resolve.Cache) (platform.Parts,
 	return m.parts, nil
 }
 
+// startNode starts a node whose router gets the parts.
+func startNode(t *testing.T, cfg node.Config, parts platform.Parts) *node.Node {
+	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
+	require.NoError(t, err)
+	return n
+}
+
 // A slowDatapath takes some time to reset its connections, and to close.
 type slowDatapath struct {
 	datapathtest.Idle
@@ -64,8 +71,7 @@ func (d *slowDatapath) startOn(t *testing.T, cfg node.Config, parts platform.Par
 	cfg.Logger = logtest.New(t, "the host").Logger()
 	parts.Datapath = d
 	parts.Network = d
-	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-	require.NoError(t, err)
+	n := startNode(t, cfg, parts)
 	t.Cleanup(func() { n.Close() })
 	time.Sleep(time.Second)
 	require.NoError(t, n.Status().Alone)
@@ -99,8 +105,7 @@ func TestCommandsOverlapStartAndClose(t *testing.T) {
 	for i := range 20 {
 		synctest.Test(t, func(t *testing.T) {
 			cfg, parts := singleNodeParts()
-			n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-			require.NoError(t, err)
+			n := startNode(t, cfg, parts)
 			var callers sync.WaitGroup
 			for _, call := range []func(){func() { n.Drain(node.StopServing) }, func() { _ = n.Reconfigure(cfg) }, func() { n.Close() }} {
 				callers.Go(func() {
@@ -131,8 +136,7 @@ func TestCloseInterruptsARebuildWithStuckPolicies(t *testing.T) {
 		for i := range uint16(services) {
 			cfg.Services = append(cfg.Services, node.Service{Name: fmt.Sprint("web", i), Port: 80 + i, Policy: policy})
 		}
-		n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-		require.NoError(t, err)
+		n := startNode(t, cfg, parts)
 		<-stuck
 		began := time.Now()
 		require.NoError(t, n.Close())
@@ -224,8 +228,7 @@ func TestCloseGivesUpAStuckLocalQuota(t *testing.T) {
 	parts.Datapath = countingDatapath{}
 	parts.Network = countingDatapath{}
 	parts.Device = &dialledDevice{NullDevice: parts.Device.(*datapathtest.NullDevice), to: netip.AddrPortFrom(cfg.Addr, 80)}
-	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-	require.NoError(t, err)
+	n := startNode(t, cfg, parts)
 	require.Eventually(t, isStuck.Load, 20*time.Second, 10*time.Millisecond)
 
 	closed := make(chan error, 1)
@@ -249,8 +252,7 @@ func TestCloseReportsAddressesThatItCannotGiveUp(t *testing.T) {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 		parts.Datapath = datapathtest.Idle{}
 		parts.Network = stubbornNetwork{}
-		n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-		require.NoError(t, err)
+		n := startNode(t, cfg, parts)
 		time.Sleep(time.Second)
 		require.ErrorIs(t, n.Close(), os.ErrPermission)
 	})

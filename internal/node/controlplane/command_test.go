@@ -20,8 +20,6 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/node/door"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -64,8 +62,7 @@ func TestLoggerMayReadTheNode(t *testing.T) {
 					_, _ = n.Flows()
 					hasRead.Store(n.Status().Alone == nil)
 				}), nil))
-				n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-				require.NoError(t, err)
+				n := startNode(t, cfg, parts)
 				defer n.Close()
 				started.Store(n)
 				time.Sleep(time.Second)
@@ -104,8 +101,7 @@ func TestStatusDoesNotWaitForTheDatapath(t *testing.T) {
 		cfg, parts := singleNodeParts()
 		d := &lockedDatapath{t: t}
 		parts.Datapath, parts.Network = d, d
-		n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-		require.NoError(t, err)
+		n := startNode(t, cfg, parts)
 		d.log = func() { assert.Contains(t, n.Status().Services, "web") }
 		require.NoError(t, n.Close())
 	})
@@ -130,8 +126,7 @@ func TestLoggerMayReadTheNodeWhileALoadIsStuck(t *testing.T) {
 			hasRead.Store(started.Load().Status().Alone == nil)
 		}
 	}), nil))
-	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-	require.NoError(t, err)
+	n := startNode(t, cfg, parts)
 	defer n.Close()
 	started.Store(n)
 	require.Eventually(t, hasRead.Load, 20*time.Second, 10*time.Millisecond)

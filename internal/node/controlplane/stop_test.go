@@ -17,8 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/node/door"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 )
 
 // A diary records the steps of a stop.
@@ -125,8 +123,7 @@ func testOrderOfAStop(t *testing.T, resetTime time.Duration, quicker, slower str
 		parts.Network = d
 		parts.Listener = diaryListener{datapathtest.NewNullDevice(), d.diary}
 		parts.Device = diaryDevice{datapathtest.NewNullDevice(), d}
-		n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-		require.NoError(t, err)
+		n := startNode(t, cfg, parts)
 		time.Sleep(time.Second)
 		require.NoError(t, n.Close())
 		require.Equal(t, []string{
@@ -137,8 +134,7 @@ func testOrderOfAStop(t *testing.T, resetTime time.Duration, quicker, slower str
 		_, parts = singleNodeParts()
 		parts.Datapath = d
 		parts.Network = d
-		next, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
-		require.NoError(t, err)
+		next := startNode(t, cfg, parts)
 		defer next.Close()
 		time.Sleep(time.Second)
 		var saved []netip.Addr
