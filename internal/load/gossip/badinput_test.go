@@ -56,7 +56,6 @@ func TestDamage(t *testing.T) {
 		require.Equal(t, accepted, one.g.Stats().Accepted)
 		one.inject(sent...)
 		require.Greater(t, one.g.Stats().Accepted, accepted, "as they were sent, they are accepted")
-		stopAll(hosts...)
 	})
 }
 
@@ -71,7 +70,6 @@ func TestVersionZeroMakesNoPanic(t *testing.T) {
 		view := hosts[0].states()
 		hosts[0].inject(overlongPadding())
 		require.Equal(t, view, hosts[0].states())
-		stopAll(hosts...)
 	})
 }
 
@@ -86,7 +84,6 @@ func TestPlainDatagrams(t *testing.T) {
 		require.Equal(t, before.Foreign+3, one.g.Stats().Foreign)
 		advance(time.Minute)
 		require.False(t, one.g.lost.has(addrOf(50)), "it never was a member")
-		stopAll(hosts...)
 	})
 }
 
@@ -126,7 +123,6 @@ func TestPoisonedVersions(t *testing.T) {
 		for i := range 10 {
 			require.False(t, hosts[0].g.lost.has(addrOf(60+i)), "poison%d never was a member", i)
 		}
-		stopAll(hosts...)
 	})
 }
 
@@ -146,7 +142,6 @@ func TestAgesAddUp(t *testing.T) {
 			}
 		}
 		require.Contains(t, made, hosts[4].g.queue.entry("h1").msg)
-		stopAll(hosts...)
 	})
 }
 

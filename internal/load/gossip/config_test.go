@@ -71,13 +71,11 @@ func TestStopsSoon(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				a, b := startHost(t, n, 1, hostConfig{change: change}), startHost(t, n, 2, hostConfig{change: change})
+				hosts := startHosts(t, n, 2, hostConfig{change: change})
 				advance(20*time.Second + 123*time.Millisecond)
 				began := time.Now()
-				b.stop()
+				hosts[1].stop()
 				require.LessOrEqual(t, time.Since(began), 5*time.Second)
-				a.stop()
-				advance(time.Minute)
 			})
 		})
 	}
@@ -94,9 +92,8 @@ func TestClustersDoNotMix(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				a, b := startHost(t, n, 1, hostConfig{cluster: "blue"}), startHost(t, n, 2, hostConfig{cluster: "blue"})
+				a := startHosts(t, n, 2, hostConfig{cluster: "blue"})[0]
 				c := startHost(t, n, 3, other)
-				defer stopAll(a, b, c)
 				advance(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
 				require.Equal(t, allUp(1, 2), a.states())
 				require.NotContains(t, c.states(), " ", "nobody but itself")

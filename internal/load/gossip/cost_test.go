@@ -67,10 +67,7 @@ func (r rates) print(w *tabwriter.Writer, name string, hosts int) {
 func measureCost(t *testing.T, n int) (rates, int) {
 	net, tap := newNetwork(), &tap{}
 	net.onSend = tap.record
-	var hosts []*testHost
-	for i := 1; i <= n; i++ {
-		hosts = append(hosts, startHost(t, net, i, hostConfig{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }}))
-	}
+	hosts := startHosts(t, net, n, hostConfig{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }})
 	waitUntilAllUp(t, hosts)
 	advance(20 * time.Second) // until everything is known everywhere
 	window := min(3*time.Minute, 10_000*time.Second/time.Duration(n))

@@ -21,11 +21,7 @@ func TestRelayedReportsAreNotLate(t *testing.T) {
 			}
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
-				var hosts []*testHost
-				for i := 1; i <= size; i++ {
-					hosts = append(hosts, startHost(t, n, i, hostConfig{}))
-				}
-				defer stopAll(hosts...)
+				hosts := startHosts(t, n, size, hostConfig{})
 				waitUntilAllUp(t, hosts)
 				advance(10 * time.Second)
 				const seconds = 20

@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
@@ -37,6 +38,7 @@ type network struct {
 	onSend func(from, to netip.AddrPort, b []byte) // sees everything sent
 
 	streamed atomic.Int64 // bytes, of all streams
+	hosts    []*testHost  // all that were started
 }
 
 func newNetwork() *network { return &network{socks: map[netip.AddrPort]*sock{}} }
@@ -181,15 +183,12 @@ type hostConfig struct {
 	change  func(*Config)
 }
 
-// startHost starts host i, which serves www and has the host at address 1 as its seed.
+// startHost starts host i, which serves www and has the host at address 1 as its seed. At the end of the test, all
+// hosts of the network stop at once.
 func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 	t.Helper()
-	if h.id == "" {
-		h.id = fmt.Sprint("h", i)
-	}
-	if h.addr == 0 {
-		h.addr = i
-	}
+	h.id = cmp.Or(h.id, fmt.Sprint("h", i))
+	h.addr = cmp.Or(h.addr, i)
 	if h.keys == nil {
 		h.keys = keyring(t, 1)
 	}
@@ -215,14 +214,25 @@ func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 	if i == 1 {
 		synctest.Wait() // memberlist accepts joins before it is a member itself
 	}
-	s.stop = func() {
+	s.stop = sync.OnceFunc(func() {
 		cancel()
 		require.NoError(t, <-done)
-	}
+	})
+	n.hosts = append(n.hosts, s)
+	t.Cleanup(func() { stopAll(n.hosts...) })
 	return s
 }
 
-// kill removes a host from the network without notice; stop ends it later.
+// startHosts starts the hosts from 1 to last.
+func startHosts(t *testing.T, n *network, last int, h hostConfig) (hosts []*testHost) {
+	t.Helper()
+	for i := 1; i <= last; i++ {
+		hosts = append(hosts, startHost(t, n, i, h))
+	}
+	return hosts
+}
+
+// kill removes a host from the network without notice.
 func (s *testHost) kill() {
 	s.sock.net.mu.Lock()
 	defer s.sock.net.mu.Unlock()

@@ -18,7 +18,6 @@ func TestReplaysGetNoResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
-		defer stopAll(hosts...)
 		var tape [][]byte
 		n.mu.Lock()
 		n.onSend = func(_, _ netip.AddrPort, b []byte) { tape = append(tape, bytes.Clone(b)) }
@@ -89,11 +88,7 @@ func TestRarerReportsAreLoggedOnce(t *testing.T) {
 	for maxRate, lines := range map[int]int{reports.DefaultMaxRate: 0, 2000: 1} {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork()
-			var hosts []*testHost
-			for i := 1; i <= 5; i++ {
-				hosts = append(hosts, startHost(t, n, i, hostConfig{change: func(c *Config) { c.MaxRate = maxRate }}))
-			}
-			defer stopAll(hosts...)
+			hosts := startHosts(t, n, 5, hostConfig{change: func(c *Config) { c.MaxRate = maxRate }})
 			advance(2 * time.Minute)
 			require.Equal(t, lines, strings.Count(hosts[0].log.String(), "reports become rarer"))
 		})

@@ -73,7 +73,6 @@ func TestStatedLengthsOfStreams(t *testing.T) {
 		require.Equal(t, before.Foreign+1, one.g.Stats().Foreign)
 		require.Contains(t, one.log.String(), "MaxHosts")
 		require.Equal(t, view, one.states())
-		stopAll(hosts...)
 	})
 }
 
@@ -102,7 +101,6 @@ func TestSilentStreams(t *testing.T) {
 		hosts = append(hosts, startHost(t, n, 6, hostConfig{}))
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
 		hangUp()
-		stopAll(hosts...)
 	})
 }
 
@@ -121,6 +119,5 @@ func TestStrangersSpendNoBudget(t *testing.T) {
 		}
 		require.True(t, host.g.budget.hasTokens(time.Now()))
 		require.NotZero(t, host.g.Stats().Foreign)
-		stopAll(host)
 	})
 }

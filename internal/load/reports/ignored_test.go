@@ -34,12 +34,10 @@ func TestClustersDoNotMix(t *testing.T) {
 					c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
 					require.NoError(t, c.Table.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
 				})
-				defer a.stop()
 				b := startHost(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
 					c.Keys = tt.theirs
 					require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
 				})
-				defer b.stop()
 				advance(3 * time.Minute)
 				stats := a.broadcaster.Stats()
 				require.Positive(t, stats.Foreign)

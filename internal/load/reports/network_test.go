@@ -111,7 +111,7 @@ type testHost struct {
 	stop        func()
 }
 
-// startHost starts host i of the network, which is named h<i> and serves www.
+// startHost starts host i of the network, which is named h<i> and serves www. It stops with the test at the latest.
 func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *testHost {
 	t.Helper()
 	conns := new(atomic.Int32)
@@ -127,10 +127,12 @@ func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig))
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- broadcaster.Run(ctx) }()
-	return &testHost{table, broadcaster, conns, func() {
+	stop := sync.OnceFunc(func() {
 		cancel()
 		require.NoError(t, <-done)
-	}}
+	})
+	t.Cleanup(stop)
+	return &testHost{table, broadcaster, conns, stop}
 }
 
 func (s *testHost) states() string { return states(s.table, time.Now()) }

@@ -31,8 +31,5 @@ func TestSetTargets(t *testing.T) {
 		advance(time.Minute)
 		require.Equal(t, "h1:down h2:up", b.states())
 		require.Equal(t, "h1:up h3:up", c.states())
-		for _, h := range []*testHost{a, b, c} {
-			h.stop()
-		}
 	})
 }
