@@ -90,18 +90,19 @@ func (r *Report) parseServices(v []byte) bool {
 	return len(v) == 0
 }
 
-// parseUptimes reads the services' Uptime. It is present for all services or for none.
-func (r *Report) parseUptimes(v []byte) bool {
-	if len(v) == 0 {
-		return true
-	}
-	if len(v) != uptimeLen*len(r.Services) {
-		return false
+// parsePerService gives each service its entry of a list. A list has entries of one size for all services, or is empty.
+func (r *Report) parsePerService(list []byte, size int, parse func(s *ServiceReport, entry []byte)) bool {
+	if len(list) != size*len(r.Services) {
+		return len(list) == 0
 	}
 	for i := range r.Services {
-		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*uptimeLen:]), time.Millisecond)
+		parse(&r.Services[i], list[i*size:])
 	}
 	return true
+}
+
+func parseUptime(s *ServiceReport, entry []byte) {
+	s.Uptime = decodeTime(binary.BigEndian.Uint16(entry), time.Millisecond)
 }
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
@@ -124,18 +125,9 @@ func (r *Report) appendConnStats(b []byte) []byte {
 	return appendList(b, fieldConnStats, list, connStatsLen)
 }
 
-// parseConnStats reads the services' ConnStats. They are present for all services or for none.
-func (r *Report) parseConnStats(v []byte) bool {
-	if len(v) != connStatsLen*len(r.Services) {
-		return len(v) == 0
-	}
-	for i := range r.Services {
-		c := &r.Services[i].ConnStats
-		w := v[i*connStatsLen:]
-		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
-		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), maxResponseBytes))
-	}
-	return true
+func parseConnStats(s *ServiceReport, entry []byte) {
+	s.ConnStats.Duration = decodeTime(binary.BigEndian.Uint16(entry), time.Microsecond)
+	s.ConnStats.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(entry[2:])), maxResponseBytes))
 }
 
 // waitLen is the length of a service's Rate and MeanWait, in bytes. Each is a quantity. MeanWait is in microseconds.
@@ -157,17 +149,9 @@ func (r *Report) appendWaits(b []byte) []byte {
 	return appendList(b, fieldWaits, list, waitLen)
 }
 
-// parseWaits reads the services' Rate and MeanWait. They are present for all services or for none.
-func (r *Report) parseWaits(v []byte) bool {
-	if len(v) != waitLen*len(r.Services) {
-		return len(v) == 0
-	}
-	for i := range r.Services {
-		entry := v[i*waitLen:]
-		r.Services[i].Rate = float64(decodeQuantity(binary.BigEndian.Uint16(entry))) / rateSeconds
-		r.Services[i].MeanWait = decodeTime(binary.BigEndian.Uint16(entry[2:]), time.Microsecond)
-	}
-	return true
+func parseWait(s *ServiceReport, entry []byte) {
+	s.Rate = float64(decodeQuantity(binary.BigEndian.Uint16(entry))) / rateSeconds
+	s.MeanWait = decodeTime(binary.BigEndian.Uint16(entry[2:]), time.Microsecond)
 }
 
 // In fieldServiceFrontends, these values take the place of an index if the host does not have the address at present.
