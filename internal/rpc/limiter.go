@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 const (
@@ -52,10 +54,7 @@ func (l *cpuLimiter) charge(from account, d time.Duration) time.Duration {
 func (l *cpuLimiter) wait(ctx context.Context, from account) error {
 	// A charge of 0 only asks how long the wait still is.
 	for d := l.charge(from, 0); d > 0 && ctx.Err() == nil; d = l.charge(from, 0) {
-		select {
-		case <-ctx.Done():
-		case <-time.After(d):
-		}
+		cadence.Sleep(ctx, d)
 	}
 	return ctx.Err()
 }
