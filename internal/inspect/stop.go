@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -46,9 +46,9 @@ func viewStop(s *status.Status) Stop {
 	}
 	switch {
 	case forwarded > 0 && s.ResetsAtStop:
-		view.Remaining = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), forwarded)
+		view.Remaining = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", choices.FormatConns(served), forwarded)
 	case forwarded > 0 && isLeaving:
-		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), forwarded)
+		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", choices.FormatConns(served), forwarded)
 	case shouldRedirectAll && hasDryRun(s):
 		view.Remaining = "it still gets the clients that dial it, since its policy is stay"
 	case shouldRedirectAll && len(stranded) > 0:
@@ -57,11 +57,11 @@ func viewStop(s *status.Status) Stop {
 		view.Remaining = fmt.Sprintf("it still gets the clients of %s, since no peer serves them: "+
 			"serve such an address or port on a peer, or take it out of the service", strings.Join(strandedAddrs, " and "))
 	case bound == 1:
-		view.Remaining = fmt.Sprintf("it serves %s, and 1 client is bound to it", FormatConns(served))
+		view.Remaining = fmt.Sprintf("it serves %s, and 1 client is bound to it", choices.FormatConns(served))
 	case bound > 1:
-		view.Remaining = fmt.Sprintf("it serves %s, and %d clients are bound to it", FormatConns(served), bound)
+		view.Remaining = fmt.Sprintf("it serves %s, and %d clients are bound to it", choices.FormatConns(served), bound)
 	case served > 0:
-		view.Remaining = "it serves " + FormatConns(served)
+		view.Remaining = "it serves " + choices.FormatConns(served)
 	}
 
 	switch {
@@ -72,7 +72,7 @@ func viewStop(s *status.Status) Stop {
 		view.Why = "no other host is up to take its connections"
 	case isNeeded: // even without connections, since clients go on dialling it
 		view.Why = fmt.Sprintf("it serves %s and forwards %d, and %s; first %s, and then %s",
-			FormatConns(served), forwarded, s.NoStandby.String(), s.NoStandby.HowToLeave(), howToKeep(s))
+			choices.FormatConns(served), forwarded, s.NoStandby.String(), s.NoStandby.HowToLeave(), howToKeep(s))
 	case view.Remaining != "":
 		view.Why = view.Remaining
 	default:
@@ -148,12 +148,4 @@ func hasDryRun(s *status.Status) bool {
 		}
 	}
 	return false
-}
-
-// FormatConns returns a number of connections with its noun.
-func FormatConns(n int) string {
-	if n == 1 {
-		return "1 connection"
-	}
-	return strconv.Itoa(n) + " connections"
 }
