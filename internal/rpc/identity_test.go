@@ -59,8 +59,7 @@ func TestRelay(t *testing.T) {
 
 func TestAnyIDStillNeedsTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		run(t, n.config("b", 2, ring(t, 1)))
 		run(t, n.config("stranger", 3, ring(t, 2)))
 		require.NoError(t, a.Call(t.Context(), Target{Addr: addr(2), AnyID: true}, "/", nil, nil))
@@ -179,8 +178,7 @@ func TestRotationMeanwhile(t *testing.T) {
 // SetKeys cannot close the connection of a call that has only just chosen its keys.
 func TestCallClosesItsOutdatedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		next, err := newKeys("a", ring(t, 1))
 		require.NoError(t, err)
 		cfg := n.config("b", 2, ring(t, 1))

@@ -60,8 +60,7 @@ func TestExpensiveCallsFinish(t *testing.T) {
 	const work = 3 * time.Second
 	for lane, longest := range map[Lane]time.Duration{ClusterLane: work, ClientLane: CallTimeout, ProgramLane: CallTimeout} {
 		synctest.Test(t, func(t *testing.T) {
-			n := newNetwork()
-			a, _ := run(t, n.config("a", 1, ring(t, 1)))
+			n, a := startCaller(t)
 			cfg := n.config("b", 2, ring(t, 1))
 			cfg.Handler = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(work) })
 			b, _ := run(t, cfg)
@@ -81,8 +80,7 @@ func TestExpensiveCallsFinish(t *testing.T) {
 // Only the responses to a router's own calls may be long.
 func TestOnlyListingsMayBeLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		cfg := n.config("b", 2, ring(t, 1))
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			length, _ := strconv.Atoi(r.URL.Path[1:])
@@ -103,8 +101,7 @@ func TestOnlyListingsMayBeLong(t *testing.T) {
 // A user of a's host begins a thousand TLS handshakes. They cost a nothing, and b signs nothing.
 func TestHandshakesWithoutTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		run(t, n.config("b", 2, ring(t, 1)))
 		for range 1100 {
 			raw, err := n.dial(1)(t.Context(), addr(2))

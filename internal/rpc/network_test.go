@@ -108,6 +108,13 @@ func run(t *testing.T, cfg Config) (c *Channel, stop func()) {
 	return c, stop
 }
 
+// startCaller returns a new network, on which host 1 runs with the ID "a" and key 1.
+func startCaller(t *testing.T) (*network, *Channel) {
+	n := newNetwork()
+	a, _ := run(t, n.config("a", 1, ring(t, 1)))
+	return n, a
+}
+
 func ring(t *testing.T, ids ...uint8) *reports.Keyring {
 	t.Helper()
 	var keys []string

@@ -22,8 +22,7 @@ import (
 
 func TestCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		run(t, n.config("b", 2, ring(t, 1)))
 		for range 3 {
 			var response []any
@@ -67,8 +66,7 @@ func TestTCP(t *testing.T) {
 
 func TestHandlerErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		cfg := n.config("b", 2, ring(t, 1))
 		var log bytes.Buffer
 		cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
@@ -155,8 +153,7 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				a, _ := run(t, n.config("a", 1, ring(t, 1)))
+				n, a := startCaller(t)
 				tt.there(t, n)
 				began := time.Now()
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -193,8 +190,7 @@ func TestAConnectionOutlivesADeadlineAndAReload(t *testing.T) {
 
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		for range 3 {
 			_, stop := run(t, n.config("b", 2, ring(t, 1)))
 			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
@@ -228,8 +224,7 @@ func TestSilentConnections(t *testing.T) {
 	for name, from := range map[string]int{"a stranger": 200, "another member": 3, "the member's own host": 1} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				a, _ := run(t, n.config("a", 1, ring(t, 1)))
+				n, a := startCaller(t)
 				run(t, n.config("b", 2, ring(t, 1)))
 				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 				const silent = maxInbound + 1
@@ -251,8 +246,7 @@ func TestSilentConnections(t *testing.T) {
 // If a host gets more calls than it can handle at once, callers wait, and all get responses.
 func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		cfg := n.config("b", 2, ring(t, 1))
 		var now, most atomic.Int32
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -275,8 +269,7 @@ func TestManyCalls(t *testing.T) {
 
 func TestLongHeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		n, a := startCaller(t)
 		run(t, n.config("b", 2, ring(t, 1)))
 		err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
 		require.ErrorContains(t, err, "431 Request Header Fields Too Large")

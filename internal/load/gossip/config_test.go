@@ -70,8 +70,7 @@ func TestStopsSoon(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				hosts := startHosts(t, n, 2, hostConfig{change: change})
+				hosts := startHosts(t, newNetwork(), 2, hostConfig{change: change})
 				advance(20*time.Second + 123*time.Millisecond)
 				began := time.Now()
 				hosts[1].stop()

@@ -20,8 +20,7 @@ func TestRelayedReportsAreNotLate(t *testing.T) {
 				skip.Long(t, "plays a large cluster")
 			}
 			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				hosts := startHosts(t, n, size, hostConfig{})
+				hosts := startHosts(t, newNetwork(), size, hostConfig{})
 				waitUntilAllUp(t, hosts)
 				advance(10 * time.Second)
 				const seconds = 20

@@ -87,8 +87,7 @@ func TestTrailers(t *testing.T) {
 func TestRarerReportsAreLoggedOnce(t *testing.T) {
 	for maxRate, lines := range map[int]int{reports.DefaultMaxRate: 0, 2000: 1} {
 		synctest.Test(t, func(t *testing.T) {
-			n := newNetwork()
-			hosts := startHosts(t, n, 5, hostConfig{change: func(c *Config) { c.MaxRate = maxRate }})
+			hosts := startHosts(t, newNetwork(), 5, hostConfig{change: func(c *Config) { c.MaxRate = maxRate }})
 			advance(2 * time.Minute)
 			require.Equal(t, lines, strings.Count(hosts[0].log.String(), "reports become rarer"))
 		})
