@@ -10,6 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/spec/spectest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -35,11 +36,11 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		"shared, but not here":              {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := newFixture(dpr.Service{Name: "web", Port: 80, Addrs: ips(a)})
-			r.own.Lost = map[bool][]netip.Addr{true: ips(a)}[tt.lost]
+			r := newFixture(dpr.Service{Name: "web", Port: 80, Addrs: spectest.Addrs(a)})
+			r.own.Lost = map[bool][]netip.Addr{true: spectest.Addrs(a)}[tt.lost]
 			r.report(offerOf("web", b), offerOf("other", map[bool]string{true: a, false: b}[tt.shared]))
-			from, to := netip.AddrPortFrom(ips(tt.from)[0], datapath.FirstProbePort+uint16(tt.mode)), addrPorts(tt.to)[0]
-			tag := map[bool]uint32{true: probeTag(keys[0], ips(b)[0], ips(a)[0])}[tt.tagged]
+			from, to := netip.AddrPortFrom(spectest.Addrs(tt.from)[0], datapath.FirstProbePort+uint16(tt.mode)), spectest.AddrPorts(tt.to)[0]
+			tag := map[bool]uint32{true: probeTag(keys[0], spectest.Addrs(b)[0], spectest.Addrs(a)[0])}[tt.tagged]
 			syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: datapath.ProbeWindow})
 			require.False(t, r.consume(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
 			require.Equal(t, tt.consumed, r.consume(&syn))
@@ -76,20 +77,20 @@ func TestWhichSenderAProbeMustName(t *testing.T) {
 		"all hosts have it":           {[2]string{a, a}, b, a + ":80", dpr.TunnelAndBack, true},
 		"but not for that service":    {[2]string{a, a}, b, a + ":25", dpr.TunnelAndBack, false},
 	} {
-		f := newFixture(web, dpr.Service{Name: "mail", Port: 25, Addrs: ips("192.0.2.9")})
+		f := newFixture(web, dpr.Service{Name: "mail", Port: 25, Addrs: spectest.Addrs("192.0.2.9")})
 		f.report(offerOf("web", ofB))
 		var peers []dpr.Peer
 		members := make(map[string]reports.Member)
-		for i, node := range addrPorts(b+":6080", "192.0.2.3:6080") {
+		for i, node := range spectest.AddrPorts(b+":6080", "192.0.2.3:6080") {
 			offer := offerOf("web", tt.frontends[i])
 			m := reports.Member{ID: node.String(), Node: node, Frontends: offer.Frontends, Services: []reports.ServiceReport{offer}}
 			members[m.ID] = m
 			peers = append(peers, dpr.Peer{ID: dpr.PeerID(i + 1), Name: m.ID, Node: node, Counterparts: f.own.Counterparts(&m)})
 		}
 		f.SetPeers(f.own, keys, peers, members)
-		from := netip.AddrPortFrom(ips(tt.from)[0], datapath.FirstProbePort+uint16(tt.mode))
-		fields := header.TCPFields{Ack: probeTag(keys[0], ips(b)[0], ips(a)[0]), Flags: header.SYN, Window: datapath.ProbeWindow}
-		require.True(t, f.consume(new(datapath.NewSegment(from, addrPorts(tt.to)[0], fields))), name)
+		from := netip.AddrPortFrom(spectest.Addrs(tt.from)[0], datapath.FirstProbePort+uint16(tt.mode))
+		fields := header.TCPFields{Ack: probeTag(keys[0], spectest.Addrs(b)[0], spectest.Addrs(a)[0]), Flags: header.SYN, Window: datapath.ProbeWindow}
+		require.True(t, f.consume(new(datapath.NewSegment(from, spectest.AddrPorts(tt.to)[0], fields))), name)
 		require.Equal(t, tt.reflected, len(f.reflections) == 1, name)
 	}
 }

@@ -46,14 +46,14 @@ func newRespondingPeer(t *testing.T, a *ManualRouter, under *stub) (*ManualRoute
 
 func TestWhichConnectionsAreListed(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *ManualRouter, kernel *stub) {
-		sp, at := *n.firstSpec, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
+		sp, at := *n.firstSpec, spectest.AddrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
 		kernel.flows = []dpr.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}
 		n.flows.Install("b", []flowsync.Group{
 			{GroupKey: flowsync.GroupKey{Proto: dpr.TCP, State: flowstate.Closing}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[1]}}},
 			{GroupKey: flowsync.GroupKey{Proto: dpr.UDP, State: flowstate.UDPFlow}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[2]}}},
-		}, ips("192.0.2.1"))
+		}, spectest.Addrs("192.0.2.1"))
 		all, err := n.Connections()
 		require.NoError(t, err)
 		list := func(most int) (got []string) {
@@ -80,7 +80,7 @@ func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[control.SocketState]int{control.SocketOpening: 1, control.SocketGone: 0} {
 		withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
 			_, kernel := newRespondingPeer(t, a, s)
-			kernel.state, s.held = state, []dpr.FlowKey{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+			kernel.state, s.held = state, []dpr.FlowKey{{Client: spectest.AddrPorts("203.0.113.1:9")[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}}
 			background := tasks{ctx: t.Context()}
 			a.loop.membership.act(a.state.Load(), &background)
 			background.group.Wait()
@@ -103,7 +103,7 @@ func (d *dialledSockets) OuterTuple(inner dpr.FlowKey) dpr.FlowKey {
 
 func (d *dialledSockets) Abort(frontends []netip.Addr) (int, error) {
 	for i, a := range d.dialled {
-		inner := dpr.FlowKey{Client: netip.AddrPortFrom(ips("2001:db8:1::1")[0], uint16(i)), Frontend: netip.AddrPortFrom(d.dialled[0], 80)}
+		inner := dpr.FlowKey{Client: netip.AddrPortFrom(spectest.Addrs("2001:db8:1::1")[0], uint16(i)), Frontend: netip.AddrPortFrom(d.dialled[0], 80)}
 		if datapath.SelectAborted(frontends, d.OuterTuple)(inner) {
 			d.aborted = append(d.aborted, a)
 		}
@@ -118,13 +118,13 @@ func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 		claimed []netip.Addr
 		want    []netip.Addr
 	}{
-		"its own address":       {ips(ofB), ips(ofB)},
-		"only shared addresses": {ips(own, ofC), nil},
-		"shared addresses":      {ips(own, ofB, ofC), ips(ofB)},
+		"its own address":       {spectest.Addrs(ofB), spectest.Addrs(ofB)},
+		"only shared addresses": {spectest.Addrs(own, ofC), nil},
+		"shared addresses":      {spectest.Addrs(own, ofB, ofC), spectest.Addrs(ofB)},
 	} {
-		n, sockets := new(stub).node(t), &dialledSockets{dialled: ips(own, ofB, ofC)}
+		n, sockets := new(stub).node(t), &dialledSockets{dialled: spectest.Addrs(own, ofB, ofC)}
 		n.useSystem(sockets)
-		b, c := reports.Member{ID: "b", Frontends: tt.claimed}, reports.Member{ID: "c", Frontends: ips(ofC)}
+		b, c := reports.Member{ID: "b", Frontends: tt.claimed}, reports.Member{ID: "c", Frontends: spectest.Addrs(ofC)}
 		n.state.Load().applied.Peers = map[string]reports.Member{"b": b, "c": c}
 		n.loop.publish(func(st *loopState) { st.cluster = &cluster.Output{Peers: []cluster.Peer{{Member: &b}, {Member: &c}}} })
 		_, err := n.responder.serveEnd(t.Context(), "b", struct{}{})

@@ -47,7 +47,7 @@ func TestCommandsDoNotHideThatTheRoundsHaveStopped(t *testing.T) {
 		awaitPeer(t, n, "web")
 		isRedirected := func(client string) bool {
 			n.sendHeartbeat(time.Now())
-			syn := dprtest.TCP(addrPorts(client)[0], netip.AddrPortFrom(sp.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
+			syn := dprtest.TCP(spectest.AddrPorts(client)[0], netip.AddrPortFrom(sp.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
 			return n.process(syn) == dpr.ToPeer
 		}
 		n.loop.rebuildPickers()

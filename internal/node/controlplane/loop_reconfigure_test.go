@@ -84,7 +84,7 @@ func (w watchedSystem) Apply(s datapath.State) error { return w.apply(s) }
 func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 	for _, refusal := range []error{nil, errors.New("map is full")} {
 		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
-			before, after := ips("192.0.2.1"), ips("192.0.2.7")
+			before, after := spectest.Addrs("192.0.2.1"), spectest.Addrs("192.0.2.7")
 			n.useSystem(watchedSystem{apply: func(s datapath.State) error {
 				require.Equal(t, before, n.state.Load().own.Addrs())
 				require.Equal(t, before, n.Status().Services["web"].Addrs)
@@ -112,7 +112,7 @@ func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 func TestReloadStopsThePickerBeforeItAddsAUDPPort(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		verdictAt := func(port uint16) dpr.Verdict {
-			return n.process(dprtest.UDP(addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.firstSpec.Addr, port), dprtest.Options{}))
+			return n.process(dprtest.UDP(spectest.AddrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.firstSpec.Addr, port), dprtest.Options{}))
 		}
 		sp := *n.firstSpec
 		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: alwaysThePeer}}

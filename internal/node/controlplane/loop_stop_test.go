@@ -58,7 +58,7 @@ func TestLastPickersOutlastASlowStop(t *testing.T) {
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		require.NoError(t, n.loop.run(ended))
-		for _, client := range addrPorts("203.0.113.1:1", "203.0.113.2:1") {
+		for _, client := range spectest.AddrPorts("203.0.113.1:1", "203.0.113.2:1") {
 			syn := dprtest.TCP(client, netip.AddrPortFrom(sp.Addr, 80), dprtest.Options{Flags: dprtest.SYN})
 			require.Equal(t, dpr.ToPeer, n.process(syn), client)
 			n.sendHeartbeat(<-time.After(3 * time.Second))

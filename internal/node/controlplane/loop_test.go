@@ -132,7 +132,7 @@ func (s *fixture) Apply(state datapath.State) error {
 }
 
 func (s *fixture) TakeHeldFlows(addrs []netip.Addr) []dpr.FlowKey {
-	return []dpr.FlowKey{{Client: addrPorts("203.0.113.1:1")[0], Frontend: netip.AddrPortFrom(addrs[0], 80)}}
+	return []dpr.FlowKey{{Client: spectest.AddrPorts("203.0.113.1:1")[0], Frontend: netip.AddrPortFrom(addrs[0], 80)}}
 }
 
 func (s *fixtureState) captures(a netip.Addr) bool {
@@ -261,7 +261,7 @@ func TestHostDiesAndReturns(t *testing.T) {
 		require.Empty(t, dead.aborted, "connections that were dialled there go on")
 		status := s.n.Status()
 		require.Equal(t, []string{"b"}, status.Dead)
-		require.Equal(t, []any{"b", "a", ips("192.0.2.2")}, []any{status.Takeovers[0].Host, status.Takeovers[0].By, status.Takeovers[0].Addrs})
+		require.Equal(t, []any{"b", "a", spectest.Addrs("192.0.2.2")}, []any{status.Takeovers[0].Host, status.Takeovers[0].By, status.Takeovers[0].Addrs})
 
 		s.with(switchOn)
 		back := s.after(3 * time.Second)

@@ -120,8 +120,8 @@ func (s *stub) withPeer(t *testing.T, sp spec.Spec, test func(*testing.T, *Manua
 	synctest.Test(t, func(t *testing.T) {
 		n := s.nodeWith(t, sp)
 		require.NoError(t, n.table.ReceiveVerified(reports.Report{
-			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: reports.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
-			Services: []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
+			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: reports.Up, Node: spectest.AddrPorts("192.0.2.2:6080")[0], Frontends: spectest.Addrs("192.0.2.2"),
+			Services: []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: spectest.Addrs("192.0.2.2")}},
 		}, time.Now()))
 		n.Refresh()
 		require.Empty(t, s.logged())
@@ -154,7 +154,7 @@ func (c *ManualRouter) process(data []byte) dpr.Verdict {
 
 // addRedirectedFlow makes an established connection that "b" serves.
 func addRedirectedFlow(n *ManualRouter, client string) control.FlowQuery {
-	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), FlowKey: dpr.FlowKey{Client: spectest.AddrPorts(client)[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}}
 	n.engine.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: "b"}, time.Now())
 	return q
 }
@@ -252,7 +252,7 @@ func (k countingKernel) Sockets(string) control.Sockets { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
-		sp, b, at := *n.firstSpec, n.state.Load().applied.Peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
+		sp, b, at := *n.firstSpec, n.state.Load().applied.Peers["b"], spectest.AddrPorts("203.0.113.1:1", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
 		n.engine.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: flowstate.UDPFlow, Peer: "b"}, control.LaterSync, time.Now())
@@ -320,18 +320,4 @@ func TestCountRedirected(t *testing.T) {
 			require.Equal(t, tt.want+1, countRedirected(members, open, "web"))
 		})
 	}
-}
-
-func ips(list ...string) (addrs []netip.Addr) {
-	for _, s := range list {
-		addrs = append(addrs, netip.MustParseAddr(s))
-	}
-	return addrs
-}
-
-func addrPorts(list ...string) (addrs []netip.AddrPort) {
-	for _, s := range list {
-		addrs = append(addrs, netip.MustParseAddrPort(s))
-	}
-	return addrs
 }

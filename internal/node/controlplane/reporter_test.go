@@ -38,33 +38,33 @@ func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 func (k *multihomed) configure(t *testing.T, n *ManualRouter, addrs ...string) *multihomed {
 	sp := *n.firstSpec
 	n.useSystem(k)
-	sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: ips(addrs...)}}
+	sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: spectest.Addrs(addrs...)}}
 	require.NoError(t, n.Reload(sp))
 	n.loop.refreshOwnReport()
 	return k
 }
 
 func TestAddressesThatWereNeverThere(t *testing.T) {
-	n, k := new(stub).node(t), &multihomed{absent: ips("192.0.2.7", "2001:db8::1")}
+	n, k := new(stub).node(t), &multihomed{absent: spectest.Addrs("192.0.2.7", "2001:db8::1")}
 	k.configure(t, n, "192.0.2.7", "2001:db8::1")
 	require.Equal(t, k.absent[1:], n.Status().Members[0].Frontends, "no neighbour can take over this one")
 	require.Equal(t, k.absent, n.Status().Lost)
-	require.Equal(t, ips("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
+	require.Equal(t, spectest.Addrs("0.0.0.0", "2001:db8::1"), n.Status().Members[0].Services[0].Frontends, "the second may be routed here")
 	require.NoError(t, n.Reload(*n.firstSpec))
 	require.Empty(t, n.Status().Lost)
 }
 
 func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
 	n := new(stub).node(t)
-	new(multihomed).configure(t, n, "192.0.2.1").absent = ips("192.0.2.1")
+	new(multihomed).configure(t, n, "192.0.2.1").absent = spectest.Addrs("192.0.2.1")
 	n.loop.refreshOwnReport()
-	_, err := reportSocket{nil, n.state}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
+	_, err := reportSocket{nil, n.state}.WriteToUDPAddrPort(nil, spectest.AddrPorts("192.0.2.2:6082")[0])
 	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
 }
 
 // Peers used to take over an address that was only in a host's configuration.
 func TestOnlyOwnedAddressesAreReported(t *testing.T) {
-	both := ips("192.0.2.1", "192.0.2.77")
+	both := spectest.Addrs("192.0.2.1", "192.0.2.77")
 	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
 	n.useSystem(link)
 	n.state.Load().spec.Services[0].Addrs = both

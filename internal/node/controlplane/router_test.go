@@ -136,7 +136,7 @@ func TestPoliciesGetNoPeerWhosePathIsUnprobed(t *testing.T) {
 func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
 		sp, reports := spectest.Host(), new(noReports)
-		sp.MaxFlows, sp.Services[0].Addrs, n.transport = n.firstSpec.MaxFlows, ips("2001:db8::1"), reports
+		sp.MaxFlows, sp.Services[0].Addrs, n.transport = n.firstSpec.MaxFlows, spectest.Addrs("2001:db8::1"), reports
 		require.NoError(t, n.Reload(sp), "the sources for NAT stay")
 		require.Same(t, n.firstSpec.Logger, n.state.Load().spec.Logger)
 		require.Empty(t, n.state.Load().formerServices, "the old address had no connections")
@@ -288,7 +288,7 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 
 func TestWhatMayReplaceABusyService(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
-		old, own := n.state.Load().spec, ips("192.0.2.1")
+		old, own := n.state.Load().spec, spectest.Addrs("192.0.2.1")
 		st := n.state.Load()
 		renamed := spec.Service{Name: "www", Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: own}
 		require.NoError(t, n.validateReplacement(&old.Services[0], &renamed, st))
@@ -298,7 +298,7 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 		require.ErrorContains(t, err, "still has 1 connections")
 		require.ErrorIs(t, err, spec.ErrPortBusy)
 		for i, s := range []spec.Service{
-			old.Services[0], {Proto: dpr.UDP, Ports: spectest.Ports(80, 80), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(81, 81), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: ips("192.0.2.7")},
+			old.Services[0], {Proto: dpr.UDP, Ports: spectest.Ports(80, 80), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(81, 81), Addrs: own}, {Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: spectest.Addrs("192.0.2.7")},
 		} {
 			require.NoError(t, n.validateReplacement(&old.Services[0], &s, st))
 			next := n.nextRevision(st.revision, &spec.Spec{Services: []spec.Service{s}})
@@ -361,18 +361,18 @@ func TestPeerNames(t *testing.T) {
 		sp := *n.firstSpec
 		sp.Peers = []string{"www.example.org"}
 		require.NoError(t, n.Reload(sp), "a name need not resolve yet")
-		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
+		require.Equal(t, spectest.Addrs("192.0.2.1"), n.Status().Targets)
 		serveCommands(t, n)
 		runUntilEnd(t, n.followPeerNames)
 		for _, step := range []struct {
 			answer *[]netip.Addr
 			want   string
 		}{
-			{new(ips("192.0.2.1", "127.0.1.1", "192.0.2.2")), "192.0.2.2"}, {nil, "192.0.2.2"}, {new(ips("192.0.2.3")), "192.0.2.3"},
+			{new(spectest.Addrs("192.0.2.1", "127.0.1.1", "192.0.2.2")), "192.0.2.2"}, {nil, "192.0.2.2"}, {new(spectest.Addrs("192.0.2.3")), "192.0.2.3"},
 		} {
 			answer.Store(step.answer)
 			time.Sleep(resolve.Interval + time.Second)
-			require.Equal(t, ips(step.want), n.Status().Targets)
+			require.Equal(t, spectest.Addrs(step.want), n.Status().Targets)
 		}
 	})
 }
@@ -389,11 +389,11 @@ func TestFillingTableIsLoggedOnce(t *testing.T) {
 
 func TestTargetsWithoutReports(t *testing.T) {
 	networks := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("10.0.0.0/31")}
-	targets := addrPorts("192.0.2.2:1", "192.0.2.3:1", "192.0.2.255:1", "255.255.255.255:1", "192.0.2.4:1", "10.0.0.1:1", "10.0.0.255:1")
+	targets := spectest.AddrPorts("192.0.2.2:1", "192.0.2.3:1", "192.0.2.255:1", "255.255.255.255:1", "192.0.2.4:1", "10.0.0.1:1", "10.0.0.255:1")
 	require.Len(t, listUnheard(targets, []reports.Member{{Local: true}}, networks), len(targets))
 	require.Empty(t, listUnheard(targets[:1], []reports.Member{{Local: true, Node: targets[0]}}, networks), "a host that lists only itself")
-	peer := reports.Member{Node: targets[0], Frontends: ips("192.0.2.3")}
-	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), listUnheard(targets, []reports.Member{peer}, networks))
+	peer := reports.Member{Node: targets[0], Frontends: spectest.Addrs("192.0.2.3")}
+	require.Equal(t, spectest.Addrs("192.0.2.4", "10.0.0.1", "10.0.0.255"), listUnheard(targets, []reports.Member{peer}, networks))
 }
 
 // A pickyTransport accepts no seeds.

@@ -31,6 +31,19 @@ func Host() spec.Spec {
 // Ports returns one range of ports.
 func Ports(first, last uint16) []spec.PortRange { return []spec.PortRange{{First: first, Last: last}} }
 
+// Addrs parses addresses, and panics if one is invalid.
+func Addrs(texts ...string) []netip.Addr { return parseAll(texts, netip.MustParseAddr) }
+
+// AddrPorts parses addresses with ports, and panics if one is invalid.
+func AddrPorts(texts ...string) []netip.AddrPort { return parseAll(texts, netip.MustParseAddrPort) }
+
+func parseAll[T any](texts []string, parse func(string) T) (list []T) {
+	for _, text := range texts {
+		list = append(list, parse(text))
+	}
+	return list
+}
+
 // Complete returns a copy with a Keyring. It also fills in what the services leave out, so that a test
 // needs to give only their names and ports. It validates nothing but the keys, and panics if these are invalid.
 func Complete(sp spec.Spec) *spec.Spec {
