@@ -9,7 +9,10 @@
 // Nothing here allocates, keeps its arguments, or verifies a checksum unless asked to.
 package header
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"net/netip"
+)
 
 // Protocol numbers of the IP header and of IPv6 extension headers (IANA).
 const (
@@ -66,4 +69,15 @@ func Version(b []byte) uint8 {
 		return 0
 	}
 	return b[0] >> 4
+}
+
+// Destination returns the destination address of an IP packet, or the zero Addr if b has no IP header.
+func Destination(b []byte) netip.Addr {
+	switch {
+	case len(b) >= IPv4Len && Version(b) == 4:
+		return netip.AddrFrom4([4]byte(IPv4(b).Dst()))
+	case len(b) >= IPv6Len && Version(b) == 6:
+		return netip.AddrFrom16([16]byte(IPv6(b).Dst()))
+	}
+	return netip.Addr{}
 }
