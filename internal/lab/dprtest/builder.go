@@ -12,12 +12,14 @@
 package dprtest
 
 import (
+	"cmp"
 	"encoding/binary"
 	"hash/crc32"
 	"net/netip"
 	"slices"
 	"strings"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
@@ -99,10 +101,7 @@ type Options struct {
 func TCP(src, dst netip.AddrPort, o Options) []byte {
 	f := header.TCPFields{
 		SrcPort: src.Port(), DstPort: dst.Port(), Seq: o.Seq, Ack: o.Ack,
-		Flags: uint8(o.Flags), Window: o.Window, Options: o.TCPOptions,
-	}
-	if f.Window == 0 {
-		f.Window = 65535
+		Flags: uint8(o.Flags), Window: cmp.Or(o.Window, 65535), Options: o.TCPOptions,
 	}
 	if o.MSS != 0 {
 		f.Options = append([]byte{2, 4, byte(o.MSS >> 8), byte(o.MSS)}, o.TCPOptions...)
@@ -138,6 +137,14 @@ func IP(src, dst netip.Addr, proto uint8, o Options) []byte {
 	return buildPacket(src, dst, proto, o.Payload, o)
 }
 
+// Packet returns a copy of b as a device reads it: after the headroom, in a buffer that holds any packet.
+func Packet(b []byte, g dpr.GSO) dpr.Packet {
+	p := dpr.NewPackets(1, dpr.MaxPacket)[0]
+	p.Len = copy(p.Buf[p.Off:], b)
+	p.GSO = g
+	return p
+}
+
 // buildPacket stores the checksum that the options ask for in l4 and puts an IP header
 // before it.
 func buildPacket(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte {
@@ -145,9 +152,7 @@ func buildPacket(src, dst netip.Addr, proto uint8, l4 []byte, o Options) []byte 
 	if !src.IsValid() || src.Is4() != dst.Is4() {
 		panic("dprtest: addresses " + src.String() + " and " + dst.String() + " are not of one version")
 	}
-	if o.TTL == 0 {
-		o.TTL = 64
-	}
+	o.TTL = cmp.Or(o.TTL, 64)
 	if src.Is4() {
 		storeChecksum(l4, proto, src.As16(), dst.As16(), o.Checksum)
 		return buildIPv4(src, dst, proto, l4, o)

@@ -11,25 +11,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
-
-// Stats counts packets of an endpoint.
-type Stats struct {
-	Sent     uint64 // given to Write
-	Received uint64 // returned by Read
-
-	// These count sent packets that never reached another endpoint's queue:
-	Malformed uint64 // not an IP packet
-	Offload   uint64 // a GSO packet, or a checksum left to the device
-	NoRoute   uint64 // no endpoint for the address
-	TooBig    uint64 // longer than the MTU of either link
-	Filtered  uint64 // dropped by the network's filter
-	Lost      uint64 // on either link
-
-	Duplicated uint64 // copies made of sent packets
-	QueueFull  uint64 // packets to this endpoint that found its queue full
-	Discarded  uint64 // packets to this endpoint that were unread when it was closed, or longer than the reader's buffer
-}
 
 // An Endpoint is a host's place in a network. It is a dpr.Device: packets written to it go
 // to the endpoints that own the destination addresses, and Read returns packets for its own
@@ -42,12 +25,11 @@ type Endpoint struct {
 	rng    *rand.Rand
 
 	mu       sync.Mutex
-	arrived  sync.Cond // there is a packet to read, or the endpoint is closed
-	ready    fifo
+	arrived  sync.Cond       // there is a packet to read, or the endpoint is closed
+	ready    [][]byte        // the packets that have arrived, oldest first
 	inFlight []delayedPacket // sorted by time of arrival, then by order of sending
 	timer    *time.Timer
 	free     [][]byte // buffers to reuse
-	stats    Stats
 	closed   bool
 }
 
@@ -107,33 +89,21 @@ func (e *Endpoint) SetLink(link Link) error {
 	return nil
 }
 
-// Stats returns the endpoint's counters.
-func (e *Endpoint) Stats() Stats {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.stats
-}
-
-// Write sends packets, copying their bytes, and returns how many went out onto the
-// link; see [Stats] for the others. It never blocks. After Close it returns an
-// error that matches os.ErrClosed.
+// Write sends packets, copying their bytes, and returns how many went out onto the link, even if they are lost there.
+// It drops those that are no IP packets, need an offload, have no receiver, exceed an MTU or do not pass the filter.
+// It never blocks. After Close it returns an error that matches os.ErrClosed.
 func (e *Endpoint) Write(pkts []dpr.Packet) (int, error) {
 	e.sendMu.Lock()
 	defer e.sendMu.Unlock()
 	if e.isClosed() {
 		return 0, fmt.Errorf("dprtest: write to an endpoint: %w", os.ErrClosed)
 	}
-	var out Stats
 	sent := 0
 	for i := range pkts {
-		if e.transmit(&pkts[i], &out) {
+		if e.transmit(&pkts[i]) {
 			sent++
 		}
 	}
-	out.Sent = uint64(len(pkts))
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.stats.add(&out)
 	return sent, nil
 }
 
@@ -143,69 +113,35 @@ func (e *Endpoint) isClosed() bool {
 	return e.closed
 }
 
-// add adds the counters of a batch of sent packets.
-func (s *Stats) add(out *Stats) {
-	s.Sent += out.Sent
-	s.Malformed += out.Malformed
-	s.Offload += out.Offload
-	s.NoRoute += out.NoRoute
-	s.TooBig += out.TooBig
-	s.Filtered += out.Filtered
-	s.Lost += out.Lost
-	s.Duplicated += out.Duplicated
-}
-
 // transmit puts one packet onto the link and reports whether it could.
-func (e *Endpoint) transmit(p *dpr.Packet, out *Stats) bool {
+func (e *Endpoint) transmit(p *dpr.Packet) bool {
 	pkt := p.Bytes()
-	dst, ok := destination(pkt)
-	if !ok {
-		out.Malformed++
-		return false
-	}
 	if p.GSO.Type != dpr.GSONone || p.GSO.NeedsCsum {
-		out.Offload++
 		return false
 	}
-	to, pass := e.net.route(dst)
+	to, pass := e.net.route(header.Destination(pkt))
 	if to == nil {
-		out.NoRoute++
 		return false
 	}
 	near, far := e.link.Load(), to.link.Load()
 	switch {
 	case len(pkt) > min(near.MTU, far.MTU):
-		out.TooBig++
 		return false
 	case pass != nil && !pass(e, to, pkt):
-		out.Filtered++
 		return false
 	case e.chance(near.Loss) || e.chance(far.Loss):
-		out.Lost++
 		return true
 	}
 	copies := 1
 	for _, l := range [...]*Link{near, far} {
 		if e.chance(l.Duplicate) {
 			copies++
-			out.Duplicated++
 		}
 	}
 	for range copies {
 		to.deliver(pkt, near.Delay+far.Delay+e.jitter(near)+e.jitter(far), far.Queue)
 	}
 	return true
-}
-
-// destination returns the address an IP packet goes to.
-func destination(pkt []byte) (netip.Addr, bool) {
-	switch {
-	case len(pkt) >= 20 && pkt[0]>>4 == 4:
-		return netip.AddrFrom4([4]byte(pkt[16:20])), true
-	case len(pkt) >= 40 && pkt[0]>>4 == 6:
-		return netip.AddrFrom16([16]byte(pkt[24:40])), true
-	}
-	return netip.Addr{}, false
 }
 
 // chance returns true with the given probability.
@@ -222,12 +158,7 @@ func (e *Endpoint) jitter(l *Link) time.Duration {
 func (e *Endpoint) deliver(pkt []byte, delay time.Duration, queue int) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	switch {
-	case e.closed:
-		e.stats.Discarded++
-		return
-	case e.ready.n+len(e.inFlight) >= queue:
-		e.stats.QueueFull++
+	if e.closed || len(e.ready)+len(e.inFlight) >= queue {
 		return
 	}
 	var buf []byte
@@ -236,7 +167,7 @@ func (e *Endpoint) deliver(pkt []byte, delay time.Duration, queue int) {
 	}
 	buf = append(buf[:0], pkt...)
 	if delay == 0 {
-		e.ready.push(buf)
+		e.ready = append(e.ready, buf)
 		e.arrived.Signal()
 		return
 	}
@@ -267,7 +198,7 @@ func (e *Endpoint) deliverDue() {
 	}
 	now, n := time.Now(), 0
 	for n < len(e.inFlight) && !e.inFlight[n].due.After(now) {
-		e.ready.push(e.inFlight[n].pkt)
+		e.ready = append(e.ready, e.inFlight[n].pkt)
 		n++
 	}
 	e.inFlight = slices.Delete(e.inFlight, 0, n)
@@ -280,29 +211,27 @@ func (e *Endpoint) deliverDue() {
 }
 
 // Read fills pkts with packets for the endpoint's addresses, as dpr.Device requires. It blocks until there is at
-// least one. After Close it returns an error that matches os.ErrClosed.
+// least one, and drops those that are too long for their buffer. After Close it returns an error that matches os.ErrClosed.
 func (e *Endpoint) Read(pkts []dpr.Packet) (int, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	n := 0
 	for n == 0 && len(pkts) > 0 {
-		for e.ready.n == 0 && !e.closed {
+		for len(e.ready) == 0 && !e.closed {
 			e.arrived.Wait()
 		}
 		if e.closed {
 			return 0, fmt.Errorf("dprtest: read from an endpoint: %w", os.ErrClosed)
 		}
-		for n < len(pkts) && e.ready.n > 0 {
-			buf := e.ready.pop()
-			if copyInto(&pkts[n], buf) {
+		taken := 0
+		for ; n < len(pkts) && taken < len(e.ready); taken++ {
+			if copyInto(&pkts[n], e.ready[taken]) {
 				n++
-			} else {
-				e.stats.Discarded++
 			}
-			e.free = append(e.free, buf)
 		}
+		e.free = append(e.free, e.ready[:taken]...)
+		e.ready = slices.Delete(e.ready, 0, taken)
 	}
-	e.stats.Received += uint64(n)
 	return n, nil
 }
 
@@ -330,33 +259,6 @@ func (e *Endpoint) closeQueue() {
 	if e.timer != nil {
 		e.timer.Stop()
 	}
-	e.stats.Discarded += uint64(e.ready.n + len(e.inFlight))
-	e.ready, e.inFlight, e.free = fifo{}, nil, nil
+	e.ready, e.inFlight, e.free = nil, nil, nil
 	e.arrived.Broadcast()
-}
-
-// A fifo is a queue of packets in a ring that grows.
-type fifo struct {
-	ring    [][]byte // its length is a power of two, or 0
-	head, n int
-}
-
-func (q *fifo) push(b []byte) {
-	if q.n == len(q.ring) {
-		bigger := make([][]byte, max(16, 2*len(q.ring)))
-		for i := range q.n {
-			bigger[i] = q.ring[(q.head+i)&(len(q.ring)-1)]
-		}
-		q.ring, q.head = bigger, 0
-	}
-	q.ring[(q.head+q.n)&(len(q.ring)-1)] = b
-	q.n++
-}
-
-func (q *fifo) pop() []byte {
-	b := q.ring[q.head]
-	q.ring[q.head] = nil
-	q.head = (q.head + 1) & (len(q.ring) - 1)
-	q.n--
-	return b
 }

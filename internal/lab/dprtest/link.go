@@ -1,6 +1,7 @@
 package dprtest
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -38,12 +39,8 @@ const (
 )
 
 func (l Link) withDefaults() (Link, error) {
-	if l.MTU == 0 {
-		l.MTU = defaultMTU
-	}
-	if l.Queue == 0 {
-		l.Queue = defaultQueue
-	}
+	l.MTU = cmp.Or(l.MTU, defaultMTU)
+	l.Queue = cmp.Or(l.Queue, defaultQueue)
 	switch {
 	case !(l.Loss >= 0 && l.Loss <= 1) || !(l.Duplicate >= 0 && l.Duplicate <= 1):
 		return l, fmt.Errorf("dprtest: Link.Loss %v, Link.Duplicate %v: must be from 0 to 1", l.Loss, l.Duplicate)
@@ -65,7 +62,6 @@ type Network struct {
 
 	mu        sync.RWMutex
 	owners    map[netip.Addr]*Endpoint
-	fallback  *Endpoint
 	filter    func(from, to *Endpoint, pkt []byte) bool
 	endpoints []*Endpoint // all endpoints ever joined; the index seeds an endpoint's random numbers
 }
@@ -111,14 +107,6 @@ func (n *Network) assignAddrs(e *Endpoint, addrs []netip.Addr) error {
 	return nil
 }
 
-// SetDefault makes an endpoint the receiver of packets to addresses that no endpoint owns,
-// like a default gateway. With nil, such packets are dropped.
-func (n *Network) SetDefault(e *Endpoint) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.fallback = e
-}
-
 // SetFilter sets a function that is called for every packet that could be sent, with its
 // sender and receiver. If it returns false, the packet is dropped. Tests use it to drop
 // particular packets, to cut off particular pairs of endpoints, or to watch the traffic.
@@ -141,14 +129,11 @@ func (n *Network) Close() error {
 	return nil
 }
 
-// route returns the endpoint that gets packets for an address.
+// route returns the endpoint that gets packets for an address, or nil, and the filter.
 func (n *Network) route(dst netip.Addr) (*Endpoint, func(from, to *Endpoint, pkt []byte) bool) {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
-	if to := n.owners[dst]; to != nil {
-		return to, n.filter
-	}
-	return n.fallback, n.filter
+	return n.owners[dst], n.filter
 }
 
 // removeEndpoint removes an endpoint's addresses.
@@ -159,8 +144,5 @@ func (n *Network) removeEndpoint(e *Endpoint) {
 		if owner == e {
 			delete(n.owners, a)
 		}
-	}
-	if n.fallback == e {
-		n.fallback = nil
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"os"
 	"slices"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -72,8 +71,6 @@ func TestPacketsGoWhereTheyAreAddressed(t *testing.T) {
 	require.Equal(t, [][]byte{request4, request6}, read(t, server))
 	require.Equal(t, 1, write(t, server, reply))
 	require.Equal(t, [][]byte{reply}, read(t, client))
-	require.Equal(t, dprtest.Stats{Sent: 2, Received: 1}, client.Stats())
-	require.Equal(t, dprtest.Stats{Sent: 1, Received: 2}, server.Stats())
 }
 
 func TestReadSetsEveryField(t *testing.T) {
@@ -113,12 +110,10 @@ func TestWhatCannotBeSent(t *testing.T) {
 	sent, err := client.Write([]dpr.Packet{gso, partial})
 	require.NoError(t, err)
 	require.Zero(t, sent)
-	require.Equal(t, dprtest.Stats{Sent: 7, TooBig: 1, NoRoute: 1, Malformed: 2, Offload: 2}, client.Stats())
 
-	small := join(t, n, dprtest.Link{MTU: 100}, router4)
+	join(t, n, dprtest.Link{MTU: 100}, router4)
 	require.Zero(t, write(t, client, dprtest.UDP(client4, netip.AddrPortFrom(router4, 1), dprtest.Options{Payload: make([]byte, 73)})),
 		"the receiver's MTU counts too")
-	require.Zero(t, small.Stats())
 }
 
 func TestQueueIsBounded(t *testing.T) {
@@ -129,7 +124,6 @@ func TestQueueIsBounded(t *testing.T) {
 	got := read(t, server)
 	require.Len(t, got, 10)
 	require.Equal(t, 9, number(got[9]), "the newest are dropped")
-	require.Equal(t, uint64(5), server.Stats().QueueFull)
 }
 
 func TestQueueBoundsWhatIsOnItsWay(t *testing.T) {
@@ -139,7 +133,6 @@ func TestQueueBoundsWhatIsOnItsWay(t *testing.T) {
 			write(t, client, numbered(i))
 		}
 		require.Len(t, read(t, server), 10)
-		require.Equal(t, uint64(5), server.Stats().QueueFull)
 	})
 }
 
@@ -151,7 +144,6 @@ func TestPacketsTooLongForTheReader(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, n)
 	require.Equal(t, numbered(1), batch[0].Bytes())
-	require.Equal(t, uint64(1), server.Stats().Discarded)
 }
 
 func TestDelay(t *testing.T) {
@@ -212,7 +204,7 @@ func TestShorterDelayOvertakes(t *testing.T) {
 }
 
 // survivors sends 1000 packets over lossy links and returns those that came.
-func survivors(t *testing.T, seed uint64, link dprtest.Link) (got []int, sender dprtest.Stats) {
+func survivors(t *testing.T, seed uint64, link dprtest.Link) (got []int) {
 	n := dprtest.NewNetwork(seed)
 	client, server := join(t, n, link, client4.Addr()), join(t, n, dprtest.Link{Queue: 4000}, vip4.Addr())
 	for i := range 1000 {
@@ -222,7 +214,7 @@ func survivors(t *testing.T, seed uint64, link dprtest.Link) (got []int, sender 
 	for {
 		for _, pkt := range read(t, server) {
 			if number(pkt) > 1000 {
-				return got, client.Stats()
+				return got
 			}
 			got = append(got, number(pkt))
 		}
@@ -231,29 +223,23 @@ func survivors(t *testing.T, seed uint64, link dprtest.Link) (got []int, sender 
 
 func TestLossAndDuplication(t *testing.T) {
 	link := dprtest.Link{Loss: 0.3, Duplicate: 0.2}
-	got, sender := survivors(t, 7, link)
-	require.InDelta(t, 300, float64(sender.Lost), 60)
-	require.InDelta(t, 140, float64(sender.Duplicated), 50)
-	require.Len(t, got, 1000-int(sender.Lost)+int(sender.Duplicated))
+	got := survivors(t, 7, link)
+	distinct := len(slices.Compact(slices.Clone(got)))
+	require.InDelta(t, 300, 1000-distinct, 60, "lost")
+	require.InDelta(t, 140, len(got)-distinct, 50, "duplicated")
 
-	again, _ := survivors(t, 7, link)
-	require.Equal(t, got, again, "one seed, one run")
-	other, _ := survivors(t, 8, link)
-	require.NotEqual(t, got, other)
-
-	none, sender := survivors(t, 7, dprtest.Link{Loss: 1})
-	require.Empty(t, none)
-	require.Equal(t, uint64(1000), sender.Lost)
+	require.Equal(t, got, survivors(t, 7, link), "one seed, one run")
+	require.NotEqual(t, got, survivors(t, 8, link))
+	require.Empty(t, survivors(t, 7, dprtest.Link{Loss: 1}))
 }
 
 func TestReceiversLinkLosesToo(t *testing.T) {
 	n := dprtest.NewNetwork(1)
 	client, server := join(t, n, dprtest.Link{}, client4.Addr()), join(t, n, dprtest.Link{Loss: 1, Duplicate: 1}, vip4.Addr())
 	write(t, client, numbered(1))
-	require.Equal(t, uint64(1), client.Stats().Lost)
 	require.NoError(t, server.SetLink(dprtest.Link{Duplicate: 1}))
 	write(t, client, numbered(2))
-	require.Len(t, read(t, server), 2)
+	require.Equal(t, [][]byte{numbered(2), numbered(2)}, read(t, server))
 }
 
 func TestFilter(t *testing.T) {
@@ -264,7 +250,6 @@ func TestFilter(t *testing.T) {
 	require.Equal(t, 2, write(t, client, numbered(1), numbered(2), numbered(3)))
 	got := read(t, server)
 	require.Equal(t, []int{1, 3}, []int{number(got[0]), number(got[1])})
-	require.Equal(t, uint64(1), client.Stats().Filtered)
 	n.SetFilter(nil)
 	require.Equal(t, 1, write(t, client, numbered(2)))
 }
@@ -295,18 +280,6 @@ func TestAddressesMove(t *testing.T) {
 	require.ErrorContains(t, err, "belongs to another endpoint")
 }
 
-func TestDefault(t *testing.T) {
-	n, client, server := pair(t, dprtest.Link{})
-	internet := join(t, n, dprtest.Link{})
-	n.SetDefault(internet)
-	stray := dprtest.UDP(client4, netip.MustParseAddrPort("203.0.113.9:1"), dprtest.Options{})
-	require.Equal(t, 2, write(t, client, stray, numbered(1)))
-	require.Equal(t, [][]byte{stray}, read(t, internet))
-	require.Len(t, read(t, server), 1)
-	internet.Close()
-	require.Zero(t, write(t, client, stray))
-}
-
 func TestClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, client, server := pair(t, dprtest.Link{Delay: time.Minute})
@@ -326,7 +299,6 @@ func TestClose(t *testing.T) {
 		}
 		_, err := server.Write([]dpr.Packet{{}})
 		require.ErrorIs(t, err, os.ErrClosed)
-		require.Equal(t, dprtest.Stats{Discarded: 1}, server.Stats())
 		require.Zero(t, write(t, client, numbered(2)), "nobody has the address")
 
 		require.NoError(t, n.Close())
@@ -356,53 +328,6 @@ func TestLinksAreValidated(t *testing.T) {
 	join(t, n, dprtest.Link{}, client4.Addr()) // the refused endpoint left nothing behind
 }
 
-// Every packet that is sent is accounted for, while endpoints write, read, move
-// and close at the same time.
-func TestEveryPacketIsCounted(t *testing.T) {
-	n := dprtest.NewNetwork(3)
-	link := dprtest.Link{Loss: 0.1, Duplicate: 0.1, Jitter: time.Millisecond, Queue: 50}
-	addrs := []netip.AddrPort{client4, vip4, netip.AddrPortFrom(router4, 1)}
-	var ends []*dprtest.Endpoint
-	var readers, writers sync.WaitGroup
-	for _, a := range addrs {
-		e := join(t, n, link, a.Addr())
-		ends = append(ends, e)
-		readers.Go(func() {
-			batch := dpr.NewPackets(8, 100)
-			for {
-				if _, err := e.Read(batch); err != nil {
-					return
-				}
-			}
-		})
-	}
-	for i, e := range ends {
-		for range 2 {
-			writers.Go(func() {
-				for k := range 2000 {
-					pkt := dprtest.UDP(addrs[i], addrs[k%3], dprtest.Options{})
-					e.Write([]dpr.Packet{{Buf: pkt, Len: len(pkt)}})
-					if k%100 == i {
-						e.Remove(addrs[i].Addr())
-						e.Add(addrs[i].Addr())
-					}
-				}
-			})
-		}
-	}
-	writers.Wait()
-	require.NoError(t, n.Close())
-	readers.Wait()
-	var in, out uint64
-	for _, e := range ends {
-		s := e.Stats()
-		in += s.Sent + s.Duplicated
-		out += s.Malformed + s.Offload + s.NoRoute + s.TooBig + s.Filtered + s.Lost + s.Received + s.QueueFull + s.Discarded
-	}
-	require.Equal(t, uint64(12000), ends[0].Stats().Sent+ends[1].Stats().Sent+ends[2].Stats().Sent)
-	require.Equal(t, in, out)
-}
-
 func TestForwardsWithoutAllocation(t *testing.T) {
 	_, client, server := pair(t, dprtest.Link{})
 	pkt := numbered(1)
@@ -411,24 +336,4 @@ func TestForwardsWithoutAllocation(t *testing.T) {
 		client.Write(out)
 		server.Read(in)
 	}))
-}
-
-// One goroutine writes and reads 64 packets of 1400 bytes at a time.
-func BenchmarkNetwork(b *testing.B) {
-	for name, link := range map[string]dprtest.Link{"direct": {}, "lossy": {Loss: 0.01, Duplicate: 0.01}} {
-		b.Run(name, func(b *testing.B) {
-			_, client, server := pair(b, link)
-			pkt := dprtest.UDP(client4, vip4, dprtest.Options{Payload: make([]byte, 1372)})
-			out, in := make([]dpr.Packet, 64), dpr.NewPackets(256, 1500)
-			for i := range out {
-				out[i] = dpr.Packet{Buf: pkt, Len: len(pkt)}
-			}
-			b.SetBytes(int64(len(out) * len(pkt)))
-			for b.Loop() {
-				client.Write(out)
-				server.Read(in)
-			}
-			b.ReportMetric(float64(b.N*len(out))/b.Elapsed().Seconds()/1000, "kpps")
-		})
-	}
 }
