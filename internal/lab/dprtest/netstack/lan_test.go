@@ -3,8 +3,6 @@ package netstack
 import (
 	"context"
 	"net/netip"
-	"os"
-	"sync"
 	"testing"
 	"time"
 
@@ -12,6 +10,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -19,77 +18,21 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // waitLimit limits the wait for what must happen.
 const waitLimit = time.Minute
 
-// A lan forwards packets between its ports by destination address.
-type lan struct {
-	mu    sync.RWMutex
-	ports map[netip.Addr]*port
-}
-
-// A port is a host's end of a lan.
-type port struct {
-	lan    *lan
-	in     chan []byte
-	closed chan struct{}
-	once   sync.Once
-}
-
-func newLAN() *lan { return &lan{ports: make(map[netip.Addr]*port)} }
-
-func (l *lan) port(addrs ...netip.Prefix) *port {
-	p := &port{lan: l, in: make(chan []byte, 512), closed: make(chan struct{})}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for _, a := range addrs {
-		l.ports[a.Addr()] = p
-	}
-	return p
-}
-
-func (p *port) Read(pkts []dpr.Packet) (n int, err error) {
-	select {
-	case <-p.closed:
-		return 0, os.ErrClosed
-	case b := <-p.in:
-		for {
-			pkts[n].Off, pkts[n].Len, pkts[n].GSO = dpr.Headroom, len(b), dpr.GSO{}
-			copy(pkts[n].Buf[dpr.Headroom:], b)
-			n++
-			if n == len(pkts) || len(p.in) == 0 {
-				return n, nil
-			}
-			b = <-p.in
-		}
-	}
-}
-
-func (p *port) Write(pkts []dpr.Packet) (int, error) {
-	p.lan.mu.RLock()
-	defer p.lan.mu.RUnlock()
-	for i := range pkts {
-		b := append([]byte(nil), pkts[i].Bytes()...)
-		to := p.lan.ports[destination(b)]
-		if to == nil {
-			continue
-		}
-		select {
-		case to.in <- b:
-		case <-to.closed:
-		case <-p.closed:
-			return i, os.ErrClosed
-		}
-	}
-	return len(pkts), nil
-}
-
-func (p *port) Close() error {
-	p.once.Do(func() { close(p.closed) })
-	return nil
-}
-
-// start makes a host on the lan and runs it until the test ends.
-func start(t testing.TB, l *lan, c Config) *Host {
+// join returns a wire for the addresses. Its queue is so long that it loses nothing.
+func join(t testing.TB, n *dprtest.Network, addrs ...netip.Prefix) *dprtest.Endpoint {
 	t.Helper()
-	c.Wire = l.port(c.Addrs...)
+	wire, err := n.Join(dprtest.Link{Queue: 1 << 16})
+	require.NoError(t, err)
+	for _, a := range addrs {
+		require.NoError(t, wire.Add(a.Addr()))
+	}
+	return wire
+}
+
+// start makes a host on the network and runs it until the test ends.
+func start(t testing.TB, n *dprtest.Network, c Config) *Host {
+	t.Helper()
+	c.Wire = join(t, n, c.Addrs...)
 	h, err := New(c)
 	require.NoError(t, err)
 	done := make(chan error, 1)
@@ -114,7 +57,7 @@ func startPassThrough(t testing.TB, h *Host) {
 			}
 			for i := range n {
 				to := h.Sender()
-				if h.own[destination(pkts[i].Bytes())] {
+				if h.isForItself(pkts[i].Bytes()) {
 					to = h.TUN()
 				}
 				if _, err := to.Write(pkts[i : i+1]); err != nil {

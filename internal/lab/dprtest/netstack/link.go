@@ -1,38 +1,35 @@
 package netstack
 
 import (
-	"sync"
-
 	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/link/channel"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 )
 
-// A nic is the stack's interface. It queues packets for the wire.
+// A nic is the stack's interface. It has no link layer, and all its checksums are complete and verified.
 type nic struct {
-	host *Host
-	mtu  uint32
-
-	mu         sync.RWMutex
-	dispatcher stack.NetworkDispatcher
+	*channel.Endpoint // its queue is unused: see WritePackets
+	host              *Host
 }
 
-var (
-	_ stack.LinkEndpoint = (*nic)(nil)
-	_ stack.GSOEndpoint  = (*nic)(nil)
-)
+func newNIC(h *Host) *nic {
+	n := &nic{Endpoint: channel.New(0, uint32(h.cfg.MTU), ""), host: h}
+	n.SupportedGSOKind = stack.GVisorGSOSupported
+	return n
+}
+
+// GSOMaxSize implements [stack.GSOEndpoint].
+func (*nic) GSOMaxSize() uint32 { return stack.GVisorGSOMaxSize }
 
 // inject delivers a packet into the stack, as received on this interface. It
 // copies the bytes.
 func (n *nic) inject(pkt []byte) {
-	n.mu.RLock()
-	d := n.dispatcher
-	n.mu.RUnlock()
-	if d == nil || len(pkt) == 0 {
+	if len(pkt) == 0 {
 		return
 	}
 	proto := header.IPv4ProtocolNumber
@@ -40,7 +37,7 @@ func (n *nic) inject(pkt []byte) {
 		proto = header.IPv6ProtocolNumber
 	}
 	pb := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(pkt)})
-	d.DeliverNetworkPacket(proto, pb)
+	n.InjectInbound(proto, pb)
 	pb.DecRef()
 	if n.host.isPaused {
 		n.host.runStack()
@@ -62,38 +59,6 @@ func (n *nic) WritePackets(pkts stack.PacketBufferList) (int, tcpip.Error) {
 	}
 	return len(list), nil
 }
-
-// Attach implements [stack.LinkEndpoint].
-func (n *nic) Attach(d stack.NetworkDispatcher) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.dispatcher = d
-}
-
-// IsAttached implements [stack.LinkEndpoint].
-func (n *nic) IsAttached() bool {
-	n.mu.RLock()
-	defer n.mu.RUnlock()
-	return n.dispatcher != nil
-}
-
-// The rest of [stack.LinkEndpoint], for a link without a link layer, on which all checksums
-// are complete and verified.
-
-func (n *nic) MTU() uint32                                { return n.mtu }
-func (*nic) SetMTU(uint32)                                {}
-func (*nic) MaxHeaderLength() uint16                      { return 0 }
-func (*nic) LinkAddress() tcpip.LinkAddress               { return "" }
-func (*nic) SetLinkAddress(tcpip.LinkAddress)             {}
-func (*nic) Capabilities() stack.LinkEndpointCapabilities { return stack.CapabilityNone }
-func (*nic) Wait()                                        {}
-func (*nic) ARPHardwareType() header.ARPHardwareType      { return header.ARPHardwareNone }
-func (*nic) AddHeader(*stack.PacketBuffer)                {}
-func (*nic) ParseHeader(*stack.PacketBuffer) bool         { return true }
-func (*nic) Close()                                       {}
-func (*nic) SetOnCloseAction(func())                      {}
-func (*nic) GSOMaxSize() uint32                           { return stack.GVisorGSOMaxSize }
-func (*nic) SupportedGSO() stack.SupportedGSO             { return stack.GVisorGSOSupported }
 
 // receiveLoop moves packets from the wire to the TUN or into the stack.
 func (h *Host) receiveLoop() error {
@@ -165,7 +130,7 @@ func (h *Host) handleOutbound(pkts []dpr.Packet, n int, pb *stack.PacketBuffer) 
 	if h.capture(p, true) {
 		return n
 	}
-	if h.own[destination(p.Bytes())] {
+	if h.isForItself(p.Bytes()) {
 		h.wire.inject(p.Bytes())
 		return n
 	}
@@ -208,7 +173,7 @@ func (s sender) Write(pkts []dpr.Packet) (n int, err error) {
 func (s sender) sendSegment(split *segment.Splitter) error {
 	p := dpr.NewPackets(1, split.MaxLen())
 	split.Next(p)
-	if b := p[0].Bytes(); s.h.own[destination(b)] {
+	if b := p[0].Bytes(); s.h.isForItself(b) {
 		s.h.wire.inject(b)
 		return nil
 	}

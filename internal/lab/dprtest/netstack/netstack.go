@@ -141,7 +141,7 @@ func New(c Config) (*Host, error) {
 		closing:  make(chan struct{}),
 	}
 	h.tun.Store(newTUN(h))
-	h.wire = &nic{host: h, mtu: uint32(c.MTU)}
+	h.wire = newNIC(h)
 	if h.stack, err = newStack(c, h.wire); err != nil {
 		return nil, err
 	}

@@ -15,10 +15,10 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -88,7 +88,7 @@ func noise(n int) []byte {
 func TestHTTP(t *testing.T) {
 	for _, f := range families {
 		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
+			l := dprtest.NewNetwork(1)
 			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 			blob := noise(2 << 20)
@@ -103,19 +103,11 @@ func TestHTTP(t *testing.T) {
 	}
 }
 
-// split returns a packet's source address and its TCP header.
-func split(b []byte) (netip.Addr, header.TCP) {
-	if b[0]>>4 == 4 {
-		return netip.AddrFrom4([4]byte(b[12:])), header.TCP(b[header.IPv4(b).HeaderLength():])
-	}
-	return netip.AddrFrom16([16]byte(b[8:])), header.TCP(b[40:])
-}
-
 // The router gets a service's packets in both directions, and what it writes goes on its way.
 func TestCapture(t *testing.T) {
 	for _, f := range families {
 		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
+			l := dprtest.NewNetwork(1)
 			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 79, 80)})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 			startPassThrough(t, a)
@@ -146,7 +138,7 @@ func TestCapture(t *testing.T) {
 func TestUDP(t *testing.T) {
 	for _, f := range families {
 		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
+			l := dprtest.NewNetwork(1)
 			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.UDP, 53, 53)})
 			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 			startPassThrough(t, a)
@@ -181,7 +173,7 @@ func TestUDP(t *testing.T) {
 // A router's own packets bypass the TUN. Packets to the host itself loop back.
 func TestSender(t *testing.T) {
 	f := families[0]
-	l := newLAN()
+	l := dprtest.NewNetwork(1)
 	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: func([]byte, bool) bool { return true }})
 	c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 	for _, to := range []*Host{a, c} {
@@ -210,29 +202,11 @@ func TestSender(t *testing.T) {
 	}
 }
 
-// ipv4Packet builds a packet with length bytes after its header.
-func ipv4Packet(src, dst netip.Addr, protocol tcpip.TransportProtocolNumber, length int) (dpr.Packet, header.IPv4) {
-	p := dpr.NewPackets(1, 1500)[0]
-	p.Len = header.IPv4MinimumSize + length
-	ip := header.IPv4(p.Bytes())
-	ip.Encode(&header.IPv4Fields{
-		TotalLength: uint16(p.Len), TTL: 64, Protocol: uint8(protocol),
-		SrcAddr: fullAddress(netip.AddrPortFrom(src, 0)).Addr, DstAddr: fullAddress(netip.AddrPortFrom(dst, 0)).Addr,
-	})
-	ip.SetChecksum(^ip.CalculateChecksum())
-	return p, ip
-}
-
 // datagram builds a UDP packet whose checksum is left to the device.
 func datagram(src, dst netip.Addr, sport, dport uint16, payload string) dpr.Packet {
-	length := uint16(header.UDPMinimumSize + len(payload))
-	p, ip := ipv4Packet(src, dst, header.UDPProtocolNumber, int(length))
-	udp := header.UDP(ip.Payload())
-	udp.Encode(&header.UDPFields{SrcPort: sport, DstPort: dport, Length: length})
-	copy(udp.Payload(), payload)
-	udp.SetChecksum(header.PseudoHeaderChecksum(header.UDPProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), length))
-	p.GSO = dpr.GSO{NeedsCsum: true, CsumStart: header.IPv4MinimumSize, CsumOffset: udpChecksum}
-	return p
+	o := dprtest.Options{Payload: []byte(payload), Checksum: dprtest.ChecksumPartial}
+	b := dprtest.UDP(netip.AddrPortFrom(src, sport), netip.AddrPortFrom(dst, dport), o)
+	return dprtest.Packet(b, dpr.GSO{NeedsCsum: true, CsumStart: header.IPv4MinimumSize, CsumOffset: 6})
 }
 
 // A peer acknowledges in small steps, then one segment late, then whole windows at once.
@@ -244,27 +218,31 @@ func TestUnevenAcknowledgements(t *testing.T) {
 		quick = 8        // acknowledgements of a quarter of the data in flight
 	)
 	f := families[0]
-	l := newLAN()
+	l := dprtest.NewNetwork(1)
 	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
-	wire := l.port(f.c)
+	wire := join(t, l, f.c)
+	defer wire.Close()
+	segments := readSegments(wire)
 	ln, err := a.Listen(80)
 	require.NoError(t, err)
 	defer ln.Close()
 	blob := noise(400 << 10)
 	for port := uint16(1000); port < 1004; port++ {
 		var echo uint32 // the host's last timestamp
-		send := func(flags header.TCPFlags, seq, ack uint32, window uint16) {
-			_, err := wire.Write([]dpr.Packet{tcpSegment(f.c.Addr(), f.a.Addr(), header.TCPFields{
-				SrcPort: port, DstPort: 80, SeqNum: seq, AckNum: ack, Flags: flags, WindowSize: window,
-			}, echo)})
+		send := func(flags dprtest.Flags, seq, ack uint32, window uint16) {
+			timestamps := []byte{header.TCPOptionNOP, header.TCPOptionNOP, 11: 0}
+			header.EncodeTSOption(1, echo, timestamps[2:])
+			o := dprtest.Options{Flags: flags, Seq: seq, Ack: ack, Window: window, TCPOptions: timestamps}
+			b := dprtest.TCP(netip.AddrPortFrom(f.c.Addr(), port), netip.AddrPortFrom(f.a.Addr(), 80), o)
+			_, err := wire.Write([]dpr.Packet{{Buf: b, Len: len(b)}})
 			require.NoError(t, err)
 		}
 		receive := func(wait time.Duration) (header.TCP, bool) {
 			timeout := time.After(wait)
 			for {
 				select {
-				case b := <-wire.in:
-					if _, seg := split(b); seg.DestinationPort() == port {
+				case seg := <-segments:
+					if seg.DestinationPort() == port {
 						echo = header.ParseSynOptions(seg.Options(), true).TSVal
 						return seg, true
 					}
@@ -273,11 +251,11 @@ func TestUnevenAcknowledgements(t *testing.T) {
 				}
 			}
 		}
-		send(header.TCPFlagSyn, 0, 0, math.MaxUint16)
+		send(dprtest.SYN, 0, 0, math.MaxUint16)
 		synAck, ok := receive(waitLimit)
 		require.True(t, ok)
 		first := synAck.SequenceNumber() + 1
-		send(header.TCPFlagAck, 1, first, math.MaxUint16)
+		send(dprtest.ACK, 1, first, math.MaxUint16)
 		conn, err := ln.Accept()
 		require.NoError(t, err)
 		receive(100 * time.Millisecond) // nothing; CUBIC's least window grows with the connection's age
@@ -320,32 +298,32 @@ func TestUnevenAcknowledgements(t *testing.T) {
 			default:
 				acked = got
 			}
-			send(header.TCPFlagAck, 1, first+uint32(acked), window)
+			send(dprtest.ACK, 1, first+uint32(acked), window)
 		}
 		<-written
-		send(header.TCPFlagRst|header.TCPFlagAck, 1, first+uint32(acked), 0)
+		send(dprtest.RST|dprtest.ACK, 1, first+uint32(acked), 0)
 	}
 }
 
-// tcpSegment builds a TCP packet without payload that echoes a timestamp.
-func tcpSegment(src, dst netip.Addr, fields header.TCPFields, echo uint32) dpr.Packet {
-	const optionLen = 2 + header.TCPOptionTSLength
-	p, ip := ipv4Packet(src, dst, header.TCPProtocolNumber, header.TCPMinimumSize+optionLen)
-	seg := header.TCP(ip.Payload())
-	fields.DataOffset = header.TCPMinimumSize + optionLen
-	seg.Encode(&fields)
-	options := seg.Options()
-	options[0], options[1] = header.TCPOptionNOP, header.TCPOptionNOP
-	header.EncodeTSOption(1, echo, options[2:])
-	pseudo := header.PseudoHeaderChecksum(header.TCPProtocolNumber, ip.SourceAddress(), ip.DestinationAddress(), uint16(len(seg)))
-	seg.SetChecksum(^seg.CalculateChecksum(pseudo))
-	return p
+// readSegments passes on the TCP segments that come over IPv4, until the wire is closed.
+func readSegments(wire *dprtest.Endpoint) <-chan header.TCP {
+	segments := make(chan header.TCP, queueLen)
+	go func() {
+		for {
+			pkts := dpr.NewPackets(1, defaultMTU)
+			if _, err := wire.Read(pkts); err != nil {
+				return
+			}
+			segments <- header.IPv4(pkts[0].Bytes()).Payload()
+		}
+	}()
+	return segments
 }
 
 func TestDialLocal(t *testing.T) {
 	f := families[0]
 	second := netip.MustParsePrefix("192.0.2.10/24")
-	l := newLAN()
+	l := dprtest.NewNetwork(1)
 	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a, families[1].a}})
 	c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c, second}})
 	ln, err := a.Listen(80)
@@ -375,7 +353,7 @@ func TestDialLocal(t *testing.T) {
 // Close ends all waiting calls.
 func TestClose(t *testing.T) {
 	f := families[0]
-	l := newLAN()
+	l := dprtest.NewNetwork(1)
 	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
 	c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 	ln, err := a.Listen(80)
@@ -399,8 +377,8 @@ func TestClose(t *testing.T) {
 }
 
 func TestRunEndsWithItsContext(t *testing.T) {
-	l := newLAN()
-	h, err := New(Config{Addrs: []netip.Prefix{families[0].a}, Wire: l.port(families[0].a)})
+	l := dprtest.NewNetwork(1)
+	h, err := New(Config{Addrs: []netip.Prefix{families[0].a}, Wire: join(t, l, families[0].a)})
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
@@ -411,17 +389,17 @@ func TestRunEndsWithItsContext(t *testing.T) {
 }
 
 func TestConfig(t *testing.T) {
-	l := newLAN()
+	l := dprtest.NewNetwork(1)
 	good := []netip.Prefix{families[0].a}
 	for _, c := range []struct {
 		name, err string
 		config    Config
 	}{
 		{"wire", "Config.Wire", Config{Addrs: good}},
-		{"addresses", "Config.Addrs", Config{Wire: l.port()}},
-		{"invalid address", "Config.Addrs", Config{Wire: l.port(), Addrs: []netip.Prefix{{}}}},
-		{"same address", "192.0.2.1/24", Config{Wire: l.port(), Addrs: []netip.Prefix{good[0], good[0]}}},
-		{"MTU", "Config.MTU 1279", Config{Wire: l.port(), Addrs: good, MTU: 1279}},
+		{"addresses", "Config.Addrs", Config{Wire: join(t, l)}},
+		{"invalid address", "Config.Addrs", Config{Wire: join(t, l), Addrs: []netip.Prefix{{}}}},
+		{"same address", "192.0.2.1/24", Config{Wire: join(t, l), Addrs: []netip.Prefix{good[0], good[0]}}},
+		{"MTU", "Config.MTU 1279", Config{Wire: join(t, l), Addrs: good, MTU: 1279}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			c.config.Name = "x"
@@ -433,8 +411,8 @@ func TestConfig(t *testing.T) {
 }
 
 func FuzzHandleInbound(f *testing.F) {
-	l := newLAN()
-	h, err := New(Config{Addrs: []netip.Prefix{families[0].a, families[1].a}, Wire: l.port(), Capture: func(b []byte, _ bool) bool { return len(b)%2 == 0 }})
+	l := dprtest.NewNetwork(1)
+	h, err := New(Config{Addrs: []netip.Prefix{families[0].a, families[1].a}, Wire: join(f, l), Capture: func(b []byte, _ bool) bool { return len(b)%2 == 0 }})
 	require.NoError(f, err)
 	f.Cleanup(func() { h.Close() })
 	p := datagram(families[0].c.Addr(), families[0].a.Addr(), 1, 2, "x")
@@ -456,44 +434,11 @@ func FuzzHandleInbound(f *testing.F) {
 	})
 }
 
-// BenchmarkShortConnections opens a connection for each request, from several clients at
-// once.
-func BenchmarkShortConnections(b *testing.B) {
-	f := families[0]
-	l := newLAN()
-	a := start(b, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}, Capture: Ports(dpr.TCP, 80, 80)})
-	c := start(b, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-	startPassThrough(b, a)
-	serve(b, a, 80, nil)
-	client := browser(b, c, false)
-	b.SetParallelism(8)
-	b.RunParallel(func(pb *testing.PB) {
-		for pb.Next() {
-			post(b, client, url(f.a, 80, "/"), nil)
-		}
-	})
-	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "conn/s")
-}
-
-func BenchmarkTransfer(b *testing.B) {
-	f := families[0]
-	l := newLAN()
-	a := start(b, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
-	c := start(b, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-	blob := noise(16 << 20)
-	serve(b, a, 80, blob)
-	client := browser(b, c, true)
-	b.SetBytes(int64(len(blob)))
-	for b.Loop() {
-		get(b, client, url(f.a, 80, "/blob"))
-	}
-}
-
 // Servers ask a connection for its other end at any time, and never expect nil.
 func TestResetConnectionsKnowTheirOtherEnd(t *testing.T) {
 	for _, f := range families {
 		t.Run(f.name, func(t *testing.T) {
-			l := newLAN()
+			l := dprtest.NewNetwork(1)
 			server := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
 			client := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
 			ln, err := server.Listen(80)
