@@ -35,9 +35,7 @@ func TestNarrowPath(t *testing.T) {
 		require.NoError(t, hostA.Netlink().LinkSetMTU(link, 1280))
 	}
 	long := dprtest.TCP(client4, server4, dprtest.Options{Flags: dprtest.ACK, DF: true, Payload: make([]byte, 1400)})
-	n, err := a.Write([]dpr.Packet{packet(long, peerB)})
-	require.NoError(t, err)
-	require.Equal(t, 1, n)
+	write(t, a, packet(long, peerB))
 	require.Equal(t, long, read(t, b))
 
 	// The system refuses to send such datagrams with GSO.

@@ -50,9 +50,16 @@ func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 }
 
 func packet(b []byte, to dpr.PeerID) dpr.Packet {
-	p := dpr.NewPackets(1, dpr.MaxPacket)[0]
-	p.Len, p.Peer = copy(p.Buf[p.Off:], b), to
+	p := dprtest.Packet(b, dpr.GSO{})
+	p.Peer = to
 	return p
+}
+
+func write(t testing.TB, u *Uplink, pkts ...dpr.Packet) {
+	t.Helper()
+	n, err := u.Write(pkts)
+	require.NoError(t, err)
+	require.Equal(t, len(pkts), n)
 }
 
 // read reads one packet, and requires that a sent it.
@@ -70,9 +77,7 @@ func read(t *testing.T, u *Uplink) []byte {
 func TestUplink(t *testing.T) {
 	eachLoopback(t, func(t *testing.T, addr string) {
 		a, b := pair(t, addr, Config{})
-		n, err := a.Write([]dpr.Packet{packet(inner4, peerB), packet(inner6, peerB)})
-		require.NoError(t, err)
-		require.Equal(t, 2, n)
+		write(t, a, packet(inner4, peerB), packet(inner6, peerB))
 		require.Equal(t, inner4, read(t, b))
 		require.Equal(t, inner6, read(t, b))
 		require.Equal(t, Stats{Sent: 2}, passed(a))
@@ -89,9 +94,7 @@ func TestGSOPacket(t *testing.T) {
 		Flags: dprtest.ACK, Seq: 1000, Payload: make([]byte, 2500), Checksum: dprtest.ChecksumPartial,
 	}), peerB)
 	p.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: 1000}
-	n, err := a.Write([]dpr.Packet{p})
-	require.NoError(t, err)
-	require.Equal(t, 1, n)
+	write(t, a, p)
 	for _, length := range []int{1040, 1040, 540} {
 		got := read(t, b)
 		require.Len(t, got, length)
@@ -184,8 +187,7 @@ func TestKeyRotation(t *testing.T) {
 	for _, keys := range [][]string{{keyOne, keyTwo}, {keyTwo, keyOne}, {keyTwo}} {
 		for _, u := range []*Uplink{a, b} {
 			require.NoError(t, u.SetKeys(keys...))
-			_, err := a.Write([]dpr.Packet{packet(inner4, peerB)})
-			require.NoError(t, err)
+			write(t, a, packet(inner4, peerB))
 			require.Equal(t, inner4, read(t, b))
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"net/netip"
-	"os"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -72,17 +71,13 @@ func TestPacketsThatACardHasMerged(t *testing.T) {
 
 // readFirst returns the first packet that an Interface reads if the kernel gives it these messages.
 func readFirst(t *testing.T, messages ...[]byte) *dpr.Packet {
-	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
-	require.NoError(t, err)
-	defer unix.Close(fds[1])
-	i := newInterface(os.NewFile(uintptr(fds[0]), "socket"), "socket")
-	defer i.Close()
+	i, far := fake(t)
 	for _, message := range messages {
-		_, err := unix.Write(fds[1], message)
+		_, err := unix.Write(far, message)
 		require.NoError(t, err)
 	}
 	pkts := dpr.NewPackets(1, dpr.MaxPacket)
-	_, err = i.Read(pkts)
+	_, err := i.Read(pkts)
 	require.NoError(t, err)
 	return &pkts[0]
 }

@@ -1,8 +1,6 @@
 package tun
 
 import (
-	"context"
-	"encoding/binary"
 	"fmt"
 	"io"
 	"net"
@@ -19,6 +17,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
@@ -238,18 +237,11 @@ func transfer(t *testing.T, i dpr.Device, closer io.Closer) (longest int) {
 			return
 		}
 		defer c.Close()
-		n, buf := 0, make([]byte, 1<<16)
-		for n < total {
-			k, err := c.Read(buf)
-			if err != nil {
-				break
-			}
-			n += k
-		}
-		sum <- n
+		n, _ := io.CopyN(io.Discard, c, total) // after an error n is too small
+		sum <- int(n)
 	}()
 	d := net.Dialer{Timeout: limit}
-	c, err := d.DialContext(context.Background(), "tcp", "10.9.0.2:80")
+	c, err := d.DialContext(t.Context(), "tcp", "10.9.0.2:80")
 	require.NoError(t, err)
 	_, err = c.Write(make([]byte, total))
 	require.NoError(t, err)
@@ -339,12 +331,11 @@ func TestFailedOpenLeavesNothing(t *testing.T) {
 func TestDeletedInterfaceIsAnError(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, "")
-		q := i
 		got := make(chan error)
 		go func() {
 			pkts := dpr.NewPackets(8, dpr.MaxPacket)
 			for {
-				if _, err := q.Read(pkts); err != nil {
+				if _, err := i.Read(pkts); err != nil {
 					got <- err
 					return
 				}
@@ -354,7 +345,7 @@ func TestDeletedInterfaceIsAnError(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, netlink.LinkDel(link))
 		require.ErrorIs(t, <-got, errGone)
-		_, err = q.Write([]dpr.Packet{packet(make([]byte, 40), dpr.GSO{})})
+		_, err = i.Write([]dpr.Packet{dprtest.Packet(make([]byte, 40), dpr.GSO{})})
 		require.ErrorIs(t, err, errGone)
 		require.ErrorContains(t, err, i.Name)
 	})
@@ -366,7 +357,7 @@ func TestAnInterfaceThatIsDownDropsPackets(t *testing.T) {
 		i, err := Open("")
 		require.NoError(t, err)
 		defer i.Close()
-		n, err := i.Write([]dpr.Packet{packet(udpDatagram(10), dpr.GSO{})})
+		n, err := i.Write([]dpr.Packet{dprtest.Packet(udpDatagram(10), dpr.GSO{})})
 		require.Zero(t, n)
 		require.NoError(t, err)
 	})
@@ -384,24 +375,14 @@ func fake(t *testing.T) (*Interface, int) {
 	return i, fds[1]
 }
 
-func packet(b []byte, g dpr.GSO) dpr.Packet {
-	p := dpr.NewPackets(1, dpr.MaxPacket)[0]
-	p.Len, p.GSO = copy(p.Buf[p.Off:], b), g
-	return p
-}
-
-// udpDatagram returns a UDP packet in IPv4 with invalid checksums; the tests that use it
-// check only lengths.
+// udpDatagram returns a UDP packet in IPv4 that is for nobody on the host.
 func udpDatagram(payload int) []byte {
-	b := make([]byte, 28+payload)
-	b[0], b[8], b[9] = 0x45, 64, unix.IPPROTO_UDP
-	binary.BigEndian.PutUint16(b[2:], uint16(len(b)))
-	binary.BigEndian.PutUint16(b[24:], uint16(8+payload))
-	return b
+	at := netip.MustParseAddrPort("192.0.2.1:9")
+	return dprtest.UDP(at, at, dprtest.Options{Payload: make([]byte, payload)})
 }
 
 func udpGSOPacket(payload, size int) dpr.Packet {
-	return packet(udpDatagram(payload), dpr.GSO{
+	return dprtest.Packet(udpDatagram(payload), dpr.GSO{
 		Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: 20, CsumOffset: 6, HdrLen: 28, Size: uint16(size),
 	})
 }
@@ -409,11 +390,11 @@ func udpGSOPacket(payload, size int) dpr.Packet {
 func TestWriteDropsBadPackets(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, "")
-		noHeadroom := packet(udpDatagram(5), dpr.GSO{})
+		noHeadroom := dprtest.Packet(udpDatagram(5), dpr.GSO{})
 		noHeadroom.Off = vnet.Len - 1
 		bad := udpGSOPacket(2500, 1000)
 		bad.GSO.CsumStart = 60000
-		n, err := i.Write([]dpr.Packet{noHeadroom, bad, packet(udpDatagram(8), dpr.GSO{})})
+		n, err := i.Write([]dpr.Packet{noHeadroom, bad, dprtest.Packet(udpDatagram(8), dpr.GSO{})})
 		require.NoError(t, err)
 		require.Equal(t, 1, n)
 	})
@@ -423,7 +404,7 @@ func TestNothingAllocates(t *testing.T) {
 	q, far := fake(t)
 	pkts := dpr.NewPackets(4, dpr.MaxPacket)
 	in := append(make([]byte, vnet.Len), udpDatagram(100)...)
-	out := []dpr.Packet{packet(udpDatagram(100), dpr.GSO{}), udpGSOPacket(3000, 1000)}
+	out := []dpr.Packet{dprtest.Packet(udpDatagram(100), dpr.GSO{}), udpGSOPacket(3000, 1000)}
 	buf := make([]byte, 70000)
 	require.Zero(t, testing.AllocsPerRun(100, func() {
 		unix.Write(far, in)

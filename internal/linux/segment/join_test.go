@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 )
 
@@ -18,7 +19,7 @@ func withSpareRoom(b []byte) dpr.Packet {
 
 func TestJoinUndoesSplit(t *testing.T) {
 	for _, s := range []spec{tcp4(3501), tcp6(3501)} {
-		s.flags |= psh
+		s.Flags |= dprtest.PSH
 		segments := s.segments(1000)
 		p := withSpareRoom(segments[0])
 		for _, next := range segments[1:] {
@@ -33,7 +34,7 @@ func TestJoinUndoesSplit(t *testing.T) {
 func TestJoinStopsAtTheLongestPacket(t *testing.T) {
 	s := tcp6(1000)
 	p := withSpareRoom(s.bytes(false))
-	for s.seq += 1000; segment.Join(&p, s.bytes(false)); s.seq += 1000 {
+	for s.Seq += 1000; segment.Join(&p, s.bytes(false)); s.Seq += 1000 {
 	}
 	require.Equal(t, s.hdrLen()+65000, p.Len)
 }
@@ -41,17 +42,17 @@ func TestJoinStopsAtTheLongestPacket(t *testing.T) {
 // Segments that differ in anything that a GSO packet has only once stay apart, as do damaged ones.
 func TestJoinRefuses(t *testing.T) {
 	for name, change := range map[string]func(*spec){
-		"nothing": func(*spec) {}, "TOS": func(s *spec) { s.tos++ }, "TTL": func(s *spec) { s.ttl++ },
-		"ID or label": func(s *spec) { s.id++; s.flow++ }, "ports": func(s *spec) { s.ports++ }, "gap": func(s *spec) { s.seq++ },
-		"acknowledgement": func(s *spec) { s.ack++ }, "window": func(s *spec) { s.window++ }, "FIN": func(s *spec) { s.flags |= fin },
-		"CWR": func(s *spec) { s.flags |= cwr }, "no options": func(s *spec) { s.tcpOpts = nil },
-		"timestamp": func(s *spec) { s.tcpOpts = append(slices.Clone(timestamps[:11]), 9) },
-		"longer":    func(s *spec) { s.payload = pattern(101) }, "empty": func(s *spec) { s.payload = nil },
+		"nothing": func(*spec) {}, "TOS": func(s *spec) { s.TOS++ }, "TTL": func(s *spec) { s.TTL++ },
+		"ID or label": func(s *spec) { s.ID++; s.flow++ }, "ports": func(s *spec) { s.port++ }, "gap": func(s *spec) { s.Seq++ },
+		"acknowledgement": func(s *spec) { s.Ack++ }, "window": func(s *spec) { s.Window++ }, "FIN": func(s *spec) { s.Flags |= dprtest.FIN },
+		"CWR": func(s *spec) { s.Flags |= dprtest.CWR }, "no options": func(s *spec) { s.TCPOptions = nil },
+		"timestamp": func(s *spec) { s.TCPOptions = append(slices.Clone(timestamps[:11]), 9) },
+		"longer":    func(s *spec) { s.Payload = pattern(101) }, "empty": func(s *spec) { s.Payload = nil },
 		"family": func(s *spec) { s.is6 = !s.is6 }, "UDP": func(s *spec) { s.udp = true },
 	} {
 		for _, first := range []spec{tcp4(100), tcp6(100)} {
 			next := first
-			next.seq, next.id = next.seq+100, next.id+1
+			next.Seq, next.ID = next.Seq+100, next.ID+1
 			change(&next)
 			p := withSpareRoom(first.bytes(false))
 			require.Equal(t, name == "nothing", segment.Join(&p, next.bytes(false)), name)

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 )
 
@@ -36,18 +37,18 @@ func TestSplit(t *testing.T) {
 		spec spec
 		size int
 	}{
-		"tcp4, short last segment":      {with(tcp4(5000), func(s *spec) { s.flags |= psh | fin | cwr | ece }), 1448},
+		"tcp4, short last segment":      {with(tcp4(5000), func(s *spec) { s.Flags |= dprtest.PSH | dprtest.FIN | dprtest.CWR | dprtest.ECE }), 1448},
 		"tcp4, equal segments":          {tcp4(4 * 1000), 1000},
 		"tcp4, one segment":             {tcp4(100), 1448},
 		"tcp4, no payload":              {tcp4(0), 1448},
-		"tcp4, shortest header alone":   {with(tcp4(0), func(s *spec) { s.tcpOpts = nil }), 1448},
+		"tcp4, shortest header alone":   {with(tcp4(0), func(s *spec) { s.TCPOptions = nil }), 1448},
 		"udp4, no payload":              {udp4(0), 1200},
 		"tcp4, odd size":                {tcp4(1001), 333},
 		"tcp4, 64 KiB":                  {tcp4(65535 - 52), 1448},
 		"tcp4, one byte each":           {tcp4(50), 1},
-		"tcp4, IP options":              {with(tcp4(300), func(s *spec) { s.ipOpts = []byte{7, 3, 4, 1} }), 100},
-		"tcp4, accurate ECN":            {with(tcp4(300), func(s *spec) { s.rsvd = 1; s.flags |= cwr }), 100},
-		"tcp6":                          {with(tcp6(5000), func(s *spec) { s.flags |= psh }), 1428},
+		"tcp4, IP options":              {with(tcp4(300), func(s *spec) { s.IPOptions = []byte{7, 3, 4, 1} }), 100},
+		"tcp4, accurate ECN":            {with(tcp4(300), func(s *spec) { s.rsvd = 1; s.Flags |= dprtest.CWR }), 100},
+		"tcp6":                          {with(tcp6(5000), func(s *spec) { s.Flags |= dprtest.PSH }), 1428},
 		"tcp6, 64 KiB":                  {tcp6(65535 - 72), 1428},
 		"udp4":                          {udp4(3000), 1200},
 		"udp4, checksum computes to 0":  {zeroSum(), 2},
@@ -71,9 +72,9 @@ func TestSplit(t *testing.T) {
 // zeroSum is a datagram whose first segment has a computed checksum of 0.
 func zeroSum() spec {
 	s := udp4(4)
-	s.payload = []byte{0, 0, 1, 2}
+	s.Payload = []byte{0, 0, 1, 2}
 	first := s.segments(2)[0]
-	copy(s.payload, first[26:28])
+	copy(s.Payload, first[26:28])
 	return s
 }
 
@@ -139,8 +140,8 @@ func TestSplitNeedsNoSpareRoom(t *testing.T) {
 func TestOrdinaryPacketIsItsOnlySegment(t *testing.T) {
 	want := tcp4(10).bytes(false)
 	for name, p := range map[string]dpr.Packet{
-		"complete checksum": packet(want, dpr.GSO{}),
-		"partial checksum":  packet(tcp4(10).bytes(true), dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 16}),
+		"complete checksum": dprtest.Packet(want, dpr.GSO{}),
+		"partial checksum":  dprtest.Packet(tcp4(10).bytes(true), dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 16}),
 	} {
 		require.Equal(t, [][]byte{want}, split(t, &p, 2), name)
 	}
@@ -161,7 +162,7 @@ func TestCompleteChecksum(t *testing.T) {
 	for name, s := range map[string]spec{
 		"tcp4": tcp4(101), "tcp6": tcp6(100), "udp4": udp4(7), "udp6": udp6(0), "udp4 zero": func() spec {
 			s := zeroSum()
-			s.payload = s.payload[:2]
+			s.Payload = s.Payload[:2]
 			return s
 		}(),
 	} {
@@ -194,8 +195,8 @@ func TestTrimPadding(t *testing.T) {
 		"v6 shorter than header": {tcp6(0).bytes(false)[:39], 0},
 		"v4 cut in its length":   {[]byte{0x45, 0, 0}, 0},
 		"v6 cut in its length":   {[]byte{0x60, 0, 0, 0, 0}, 0},
-		"v4 header alone":        {tcp4(0).network(0), 20},
-		"v6 header alone":        {tcp6(0).network(0), 40},
+		"v4 header alone":        {tcp4(0).ipHeader(), 20},
+		"v6 header alone":        {tcp6(0).ipHeader(), 40},
 		"neither":                {append([]byte{0x10}, make([]byte, 60)...), 0},
 		"empty":                  {nil, 0},
 	} {
@@ -228,7 +229,7 @@ func FuzzSplit(f *testing.F) {
 		if len(b) > dpr.MaxPacket {
 			return
 		}
-		p := packet(b, dpr.GSO{Type: dpr.GSOType(typ), NeedsCsum: needs, CsumStart: start, CsumOffset: offset, Size: size})
+		p := dprtest.Packet(b, dpr.GSO{Type: dpr.GSOType(typ), NeedsCsum: needs, CsumStart: start, CsumOffset: offset, Size: size})
 		var s segment.Splitter
 		if !s.Start(&p) {
 			return
