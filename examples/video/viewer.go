@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 const (
@@ -51,9 +53,7 @@ func (a *audience) run(ctx context.Context) {
 			})
 		}
 		length := a.pace * time.Duration(max(len(a.films[v])-1, 1)) // the playlist takes no time
-		select {
-		case <-time.After(length / crowd):
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, length/crowd) {
 			return
 		}
 	}
@@ -98,9 +98,7 @@ func (a *audience) watch(ctx context.Context, c *cluster, at netip.AddrPort, v i
 		if !bytes.Equal(data, a.films[v][name]) {
 			return fmt.Errorf("%s belongs to another film", name)
 		}
-		select {
-		case <-time.After(a.pace):
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, a.pace) {
 			return ctx.Err()
 		}
 	}

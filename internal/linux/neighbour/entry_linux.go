@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/mdlayher/ndp"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 const (
@@ -59,7 +61,7 @@ func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 	for a, e := range s.entries {
 		if !slices.Contains(addrs, a) {
 			e.state = removed
-			signal(e.wake)
+			cadence.Signal(e.wake)
 			delete(s.entries, a)
 		}
 	}
@@ -75,7 +77,7 @@ func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 		case s.entries[a] == nil:
 			s.entries[a] = &entry{unsent: announceCount, wake: make(chan struct{}, 1)}
 			delete(s.repeats, a)
-			signal(s.entriesAdded)
+			cadence.Signal(s.entriesAdded)
 		}
 	}
 	return errors.Join(errs...)
@@ -97,7 +99,7 @@ func (s *Proxy) AnnounceOwners(addrs []netip.Addr) {
 	defer s.mu.Unlock()
 	for _, a := range addrs {
 		s.ownerLookups[a] = &entry{state: removed}
-		signal(s.entriesAdded)
+		cadence.Signal(s.entriesAdded)
 	}
 }
 
@@ -194,10 +196,7 @@ func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 		owner, _ = s.Resolve(ctx, a) // it fails if nobody has the address
 	}
 	if a.Is6() { // an owner may use an address while it still checks it (RFC 4429), for a second
-		select {
-		case <-ctx.Done():
-		case <-time.After(time.Until(probed.Add(retransTimer + replyTimeout))):
-		}
+		cadence.Sleep(ctx, time.Until(probed.Add(retransTimer+replyTimeout)))
 	}
 	if owner != nil {
 		_ = s.announce(a, owner) // neighbours that miss it solicit, sooner or later
@@ -217,7 +216,7 @@ func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	delete(s.unusedSince, addr)
 	if e != nil {
 		e.lastProbe = time.Now()
-		signal(e.wake)
+		cadence.Signal(e.wake)
 	}
 	return false
 }
@@ -234,7 +233,7 @@ func (s *Proxy) handleClaim(by net.HardwareAddr, addr netip.Addr) {
 	if e := s.entries[addr]; e != nil && e.state < yielded {
 		e.state = yielded
 		e.owner = slices.Clone(by)
-		signal(e.wake)
+		cadence.Signal(e.wake)
 	}
 }
 
@@ -270,13 +269,5 @@ func (s *Proxy) leaveGroup(a netip.Addr) {
 		delete(s.groups, group)
 		_ = s.groupSocket.LeaveGroup(group)
 		_ = s.updateTap()
-	}
-}
-
-// signal wakes the reader of a channel with room for one, now or when it next reads.
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
 	}
 }

@@ -53,9 +53,8 @@ func TestAnnounceAndResolvePassOnFailures(t *testing.T) {
 
 func TestBrokenSocketOfARPEndsRun(t *testing.T) {
 	t.Parallel()
-	_, h := newLoneHost(t)
-	var s *Proxy
-	require.NoError(t, h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	w, h := newLoneHost(t)
+	s := w.open(h)
 	require.NoError(t, s.arp.Close())
 	require.ErrorContains(t, s.Run(t.Context()), "interface eth0")
 	require.NoError(t, s.countResolving(1), "a closed Proxy taps nothing")
@@ -95,8 +94,7 @@ func TestSourcesAndFailures(t *testing.T) {
 
 func TestBrokenSocketsOfIPv6(t *testing.T) {
 	w := newWorld(t)
-	var s *Proxy
-	require.NoError(t, w.standby.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	s := w.open(w.standby)
 	defer s.Close()
 	a := w.owner.Addr6()
 	ended, cancel := context.WithCancel(t.Context())

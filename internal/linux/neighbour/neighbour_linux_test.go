@@ -58,20 +58,21 @@ func (w world) host(name, number string) *lab.Host {
 	return h
 }
 
-// runProxy runs a Proxy on a host until the test ends.
-func (w world) runProxy(h *lab.Host) *Proxy {
-	var s *Proxy
+// open opens a Proxy on a host, and does not run it.
+func (w world) open(h *lab.Host) (s *Proxy) {
 	require.NoError(w, h.Do(func() (err error) {
 		s, err = Open(Config{Interface: "eth0"})
 		return err
 	}))
-	ctx, cancel := context.WithCancel(context.Background())
+	return s
+}
+
+// runProxy runs a Proxy on a host until the test ends.
+func (w world) runProxy(h *lab.Host) *Proxy {
+	s := w.open(h)
 	ended := make(chan error)
-	go func() { ended <- s.Run(ctx) }()
-	w.Cleanup(func() {
-		cancel()
-		require.NoError(w, <-ended)
-	})
+	go func() { ended <- s.Run(w.Context()) }()
+	w.Cleanup(func() { require.NoError(w, <-ended) })
 	return s
 }
 
@@ -159,6 +160,16 @@ func (w world) setNeighbour(a netip.Addr, at *lab.Host) {
 	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
 		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
 	}))
+}
+
+// readProc returns a file of a host's /proc/net.
+func (w world) readProc(h *lab.Host, name string) string {
+	var text []byte
+	require.NoError(w, h.Do(func() (err error) {
+		text, err = os.ReadFile("/proc/thread-self/net/" + name)
+		return err
+	}))
+	return string(text)
 }
 
 // inBothFamilies runs a test with an address that nobody has.
@@ -404,17 +415,11 @@ func TestErrors(t *testing.T) {
 // The groups of proxied addresses are joined only while they are needed, and Run ends with the interface.
 func TestGroups(t *testing.T) {
 	w := newWorld(t)
-	var s *Proxy
-	require.NoError(t, w.standby.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
+	s := w.open(w.standby)
 	ended := make(chan error)
 	go func() { ended <- s.Run(context.Background()) }()
-	joined := func() (yes bool) {
-		require.NoError(t, w.standby.Do(func() error {
-			b, err := os.ReadFile("/proc/thread-self/net/igmp6")
-			yes = strings.Contains(string(b), "ff0200000000000000000001ffab0077")
-			return err
-		}))
-		return yes
+	joined := func() bool {
+		return strings.Contains(w.readProc(w.standby, "igmp6"), "ff0200000000000000000001ffab0077")
 	}
 	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
 	w.setProxied(s, a, b)
@@ -438,14 +443,7 @@ func TestGroups(t *testing.T) {
 func TestTapsOnlyWhileNeeded(t *testing.T) {
 	w := newWorld(t)
 	s := w.runProxy(w.standby)
-	taps := func() bool {
-		var sockets []byte
-		require.NoError(t, w.standby.Do(func() (err error) {
-			sockets, err = os.ReadFile("/proc/thread-self/net/packet")
-			return err
-		}))
-		return strings.Contains(string(sockets), " 0003 ") // ETH_P_ALL
-	}
+	taps := func() bool { return strings.Contains(w.readProc(w.standby, "packet"), " 0003 ") } // ETH_P_ALL
 	w.setProxied(s, netip.MustParseAddr("10.1.0.9"))
 	require.False(t, taps())
 	w.setProxied(s, netip.MustParseAddr("fd01::9"))
@@ -458,9 +456,7 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	_, err := s.Resolve(ctx, w.owner.Addr6())
 	require.NoError(t, err)
 	require.False(t, taps())
-	var raw []byte
-	require.NoError(t, w.standby.Do(func() (err error) { raw, err = os.ReadFile("/proc/thread-self/net/raw6"); return err }))
-	require.Contains(t, string(raw), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
+	require.Contains(t, w.readProc(w.standby, "raw6"), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }
 
 // Neighbours return to an owner that does not announce itself.

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/net/bpf"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/internal/util/setting"
 )
@@ -281,7 +282,7 @@ func (s *Proxy) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
 		if e := s.entries[a]; e != nil {
 			e.unsent = announceCount
-			signal(e.wake)
+			cadence.Signal(e.wake)
 			continue
 		}
 		err := validateAddr(a)
@@ -293,7 +294,7 @@ func (s *Proxy) Announce(addrs []netip.Addr) error {
 			errs = append(errs, fmt.Errorf("neighbour: interface %s: announce %v: %w", s.cfg.Interface, a, err))
 		}
 	}
-	signal(s.repeatsAdded)
+	cadence.Signal(s.repeatsAdded)
 	return errors.Join(errs...)
 }
 
@@ -312,12 +313,7 @@ func (s *Proxy) repeatAnnouncements(ctx context.Context) {
 			return
 		case <-s.repeatsAdded:
 		}
-		for more := true; more; {
-			select {
-			case <-ctx.Done():
-				return
-			case <-time.After(retransTimer):
-			}
+		for more := true; more && cadence.Sleep(ctx, retransTimer); {
 			more = s.announceAgain(s.listLost())
 		}
 	}
