@@ -20,7 +20,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // childVariable makes this test's executable the program.
@@ -58,15 +57,14 @@ func TestThreeHosts(t *testing.T) {
 		t.Run("rp_filter "+rpFilter, func(t *testing.T) {
 			l := lab.NewForTest(t)
 			add := func(name string, n int) *lab.Host {
-				h, err := l.AddHost(name, netip.MustParsePrefix(fmt.Sprintf("10.0.0.%d/24", n)), netip.MustParsePrefix(fmt.Sprintf("fd00::%d/64", n)))
-				require.NoError(t, err)
+				h := addHost(t, l, name, n)
 				for _, where := range []string{"all", "default", "eth0"} {
 					require.NoError(t, h.SetSysctl("net.ipv4.conf."+where+".rp_filter", rpFilter))
 				}
 				return h
 			}
 			client, a := add("client", 101), add("a", 1)
-			frontends := []netip.Addr{a.Addr4(), a.Addr6()}
+			frontends := frontendsOf(a)
 			routers := []*lab.Process{start(t, a), start(t, add("b", 2)), start(t, add("c", 3)), startRouter(t, add("d", 4))}
 
 			var local []*connection
@@ -100,27 +98,13 @@ func TestThreeHosts(t *testing.T) {
 
 // Only the dialled host has a firewall. It bans a stranger, whom no peer may serve.
 func TestEntryHostsFirewallApplies(t *testing.T) {
-	l := lab.NewForTest(t)
-	skip.Without(t, "nft")
-	add := func(name string, n int) *lab.Host {
-		h, err := l.AddHost(name, netip.MustParsePrefix(fmt.Sprintf("10.0.0.%d/24", n)), netip.MustParsePrefix(fmt.Sprintf("fd00::%d/64", n)))
-		require.NoError(t, err)
-		return h
-	}
-	client := add("client", 101)
-	stranger := add("stranger", 102)
-	a := add("a", 1)
-	ban := exec.Command("nft", "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
-	<-a.SpawnForTest(t, ban).Ended()
-	require.True(t, ban.ProcessState.Success())
+	l, client, a := newLab(t)
+	stranger := addHost(t, l, "stranger", 102)
+	runNFT(t, a, "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
 	start(t, a)
-	start(t, add("b", 2))
+	start(t, addHost(t, l, "b", 2))
 
-	deadline := time.Now().Add(waitLimit)
-	for dial(t, client, a.Addr4()).host != "b" {
-		require.True(t, time.Now().Before(deadline), "nothing is redirected")
-		time.Sleep(100 * time.Millisecond)
-	}
+	dialUntil(t, client, a.Addr4(), "b")
 	for range 10 {
 		dial(t, client, a.Addr4()) // These stay open, so the policy chooses now one host, and now the other.
 		_, err := stranger.DialContext(t.Context(), "tcp", "10.0.0.1:80")
@@ -252,16 +236,20 @@ func addHost(t *testing.T, l *lab.Lab, name string, n int) *lab.Host {
 	return h
 }
 
+// newLab returns a lab with a client, and the host a that it dials.
+func newLab(t *testing.T) (l *lab.Lab, client, a *lab.Host) {
+	l = lab.NewForTest(t)
+	return l, addHost(t, l, "client", 101), addHost(t, l, "a", 1)
+}
+
 // The stall is long enough for the peer's load table to take the host for down.
 func TestConnectionsSurviveAStall(t *testing.T) {
 	for i, role := range []string{"entry host", "serving host"} {
 		t.Run(role, func(t *testing.T) {
 			t.Parallel()
-			l := lab.NewForTest(t)
-			client := addHost(t, l, "client", 101)
-			a := addHost(t, l, "a", 1)
+			l, client, a := newLab(t)
 			routers := []*lab.Process{start(t, a), start(t, addHost(t, l, "b", 2))}
-			redirected := []*connection{dialUntil(t, client, a.Addr4(), "b"), dialUntil(t, client, a.Addr6(), "b")}
+			redirected := redirectToB(t, client, a)
 
 			require.NoError(t, routers[i].Signal(syscall.SIGSTOP))
 			time.AfterFunc(8*time.Second, func() { routers[i].Signal(syscall.SIGCONT) })
@@ -273,9 +261,7 @@ func TestConnectionsSurviveAStall(t *testing.T) {
 }
 
 func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
-	l := lab.NewForTest(t)
-	client := addHost(t, l, "client", 101)
-	a := addHost(t, l, "a", 1)
+	l, client, a := newLab(t)
 	far, err := l.AddHostWithPorts("far", lab.Port{Segment: "far", Addrs: prefixes(1, 3)})
 	require.NoError(t, err)
 	_, err = l.AddRouter("gateway", lab.Port{Addrs: prefixes(0, 254)}, lab.Port{Segment: "far", Addrs: prefixes(1, 254)})
@@ -289,7 +275,7 @@ func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
 
 	const why = `peer "10.0.1.3" gets no connections`
 	require.Eventually(t, func() bool { return strings.Contains(router.Output(), why) }, waitLimit, 100*time.Millisecond)
-	for _, frontend := range []netip.Addr{a.Addr4(), a.Addr6()} {
+	for _, frontend := range frontendsOf(a) {
 		deadline := time.Now().Add(waitLimit)
 		for servedByB := 0; servedByB < 10; { // the idle host would be the first choice
 			require.True(t, time.Now().Before(deadline), "b serves too little")

@@ -3,7 +3,6 @@ package house
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -42,12 +41,9 @@ func TestNotice(t *testing.T) {
 
 // checkNotice does so for the programs of one module in and below a folder.
 func checkNotice(t *testing.T, folder string) {
-	cmd := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{if not (or .Main .Replace)}}{{.Path}} {{.Dir}}{{end}}{{end}}", "./...")
-	cmd.Dir, cmd.Stderr = filepath.Join(root, folder), os.Stderr
-	out, err := cmd.Output()
-	require.NoError(t, err)
+	out := goList(t, folder, "-deps", "-f", "{{with .Module}}{{if not (or .Main .Replace)}}{{.Path}} {{.Dir}}{{end}}{{end}}", "./...")
 	notice, seen := read(t, "NOTICE"), make(map[string]bool)
-	for line := range strings.Lines(string(out)) {
+	for line := range strings.Lines(out) {
 		path, dir, ok := strings.Cut(strings.TrimSpace(line), " ")
 		if !ok || seen[path] {
 			continue

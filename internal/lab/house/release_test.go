@@ -19,13 +19,10 @@ const nested = "examples/kubernetes"
 // Nothing that ./... covers would show that the second module no longer builds, or builds the command with other
 // versions than were tested.
 func TestNestedModuleFollows(t *testing.T) {
-	cmd := exec.Command("go", "list", "-deps", "-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}}{{end}}{{end}}", "./internal/command")
-	cmd.Dir, cmd.Stderr = root, os.Stderr
-	out, err := cmd.Output()
-	require.NoError(t, err)
+	out := goList(t, ".", "-deps", "-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}}{{end}}{{end}}", "./internal/command")
 	require.NotEmpty(t, out)
 	required := read(t, nested+"/go.mod")
-	for line := range strings.Lines(string(out)) {
+	for line := range strings.Lines(out) {
 		module := strings.TrimSpace(line)
 		require.True(t, strings.Contains(required, module), "%s/go.mod lacks %s: run go mod tidy there", nested, module)
 	}

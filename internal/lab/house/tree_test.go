@@ -2,15 +2,12 @@ package house
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
-	"io"
 	"io/fs"
 	"maps"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -64,9 +61,7 @@ func readTree(t *testing.T) graph {
 // modulePath returns the module's path from go.mod.
 func modulePath(t *testing.T) string {
 	t.Helper()
-	mod, err := os.ReadFile(filepath.Join(root, "go.mod"))
-	require.NoError(t, err)
-	line, _, _ := strings.Cut(string(mod), "\n")
+	line, _, _ := strings.Cut(read(t, "go.mod"), "\n")
 	path, ok := strings.CutPrefix(line, "module ")
 	require.True(t, ok, "go.mod begins with its module line")
 	return strings.TrimSpace(path)
@@ -110,25 +105,29 @@ func isIgnoredFolder(name string) bool {
 // platform.
 func addNeeded(t *testing.T, g graph, module string) {
 	t.Helper()
-	cmd := exec.Command("go", "list", "-e", "-deps", "-json=ImportPath,Imports,Standard", "./...")
-	cmd.Dir, cmd.Stderr = root, os.Stderr
-	out, err := cmd.Output()
-	require.NoError(t, err, "go list shows what other modules import")
-	for dec := json.NewDecoder(strings.NewReader(string(out))); ; {
+	out := goList(t, ".", "-e", "-deps", "-json=ImportPath,Imports,Standard", "./...")
+	for dec := json.NewDecoder(strings.NewReader(out)); dec.More(); {
 		var pkg struct {
 			ImportPath string
 			Imports    []string
 			Standard   bool
 		}
-		if err := dec.Decode(&pkg); errors.Is(err, io.EOF) {
-			return
-		} else {
-			require.NoError(t, err)
-		}
+		require.NoError(t, dec.Decode(&pkg))
 		if !pkg.Standard && !strings.HasPrefix(pkg.ImportPath, module) {
 			g[pkg.ImportPath] = pkg.Imports
 		}
 	}
+}
+
+// goList runs "go list" in a folder of the tree, and returns its output.
+func goList(t *testing.T, folder string, arguments ...string) string {
+	t.Helper()
+	cmd := exec.Command("go", append([]string{"list"}, arguments...)...)
+	cmd.Dir = filepath.Join(root, folder)
+	cmd.Stderr = t.Output()
+	out, err := cmd.Output()
+	require.NoError(t, err)
+	return string(out)
 }
 
 // parsed has the results of parseOnce, by its arguments.
