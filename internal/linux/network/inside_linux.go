@@ -123,6 +123,9 @@ func (h *Host) readFirstRoutes(family uint8, visit func(syscall.NetlinkMessage))
 		if m.Kind == unix.NLMSG_ERROR {
 			return errors.New("the kernel lists no routes")
 		}
+		if m.IsEnd() {
+			return nil
+		}
 		visit(syscall.NetlinkMessage{Header: syscall.NlMsghdr{Type: m.Kind}, Data: m.Body})
 		if count++; count == maxListedRoutes {
 			return nlconn.ErrEnough

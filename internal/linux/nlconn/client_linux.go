@@ -42,9 +42,9 @@ func Open(protocol int) (*Client, error) {
 	return &Client{Port: name.(*unix.SockaddrNetlink).Pid, conn: conn}, nil
 }
 
-// Close closes the socket. It also takes nil.
+// Close closes the socket. It also takes nil and ThreadRoute.
 func (c *Client) Close() {
-	if c != nil {
+	if c != nil && c != ThreadRoute {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.conn.Close()
