@@ -90,21 +90,18 @@ func (t *Table) Wait(hs *Slot, name Queue, why Cause, length *atomic.Int32, now 
 		t.queues[name] = q
 		t.hasQueues.Store(true)
 	}
+	hs.fitsNoHost = why == FitsNoHost
+	hs.isPassedOver = hs.fitsNoHost
+	q.insert(hs)
+	t.numInQueues++
 	for _, tried := range hs.tries[:hs.numTries] {
 		if tried.isAbandoned() && !name.IsBound { // A silent peer would swallow the next SYNs.
 			q.markFull(tried.host)
 		}
 	}
-	if why == HostFull {
-		q.markFull(hs.Host())
-	}
-	hs.fitsNoHost = why == FitsNoHost
-	hs.isPassedOver = hs.fitsNoHost
-	q.insert(hs)
-	t.numInQueues++
 	switch why {
 	case HostFull:
-		q.endInvitation(hs.Host())
+		q.markFull(hs.Host())
 	case FitsNoHost:
 		q.endInvitation(conntrack.ThisHost)
 	}
@@ -122,6 +119,7 @@ func (q *queue) markFull(host flowstate.PeerID) {
 	if host != conntrack.ThisHost && !slices.Contains(q.full, host) {
 		q.full = append(q.full, host)
 	}
+	q.endInvitation(host)
 }
 
 // insert puts a SYN at its position. Those of one batch have arrived at the same time, and one that returns was their first.
