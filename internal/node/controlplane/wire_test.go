@@ -63,6 +63,12 @@ func TestMessagesDoNotChange(t *testing.T) {
 			`{"flows":[{"proto":17,"state":5,"session":true,"replied":true,"unreplied":true,"client_idle_seconds":7,
 				"keys":"BMAAAgkD6ATAAAIBAFA="}],"records":[],"hears":{"h1":true}}`,
 		},
+		"reclaiming": {syncResponse{Reclaiming: true}, `{"flows":null,"records":null,"reclaiming":true}`},
+		"UDP query":  {flowsync.UDPQuery{Flows: keys, IdleMillis: []int64{1}}, `{"flows":"BMAAAgkD6ATAAAIBAFA=","idle_ms":[1]}`},
+		"default ID": {
+			checkpoint{DefaultID: "h1", Addr: frontend.Addr()},
+			`{"cluster":"","endpoints":null,"written":"0001-01-01T00:00:00Z","records":null,"default_id":"h1","addr":"192.0.2.1"}`,
+		},
 		"release": {flowsync.ReleaseRequest{Service: "web", Frontends: addrs}, `{"service":"web","frontends":["192.0.2.1"]}`},
 		"socket states": {
 			[]control.SocketState{control.SocketUnknown, control.SocketOpening, control.SocketOpen, control.SocketGone},
