@@ -59,11 +59,19 @@ func (d *Datapath) Run(ctx context.Context) error {
 	const scanInterval = 5 * time.Second
 	var running sync.WaitGroup
 	defer running.Wait()
-	running.Go(func() { _ = d.Flows.Run(ctx) }) // which cannot fail
+	running.Go(func() { must(d.Flows.Run(ctx)) })
 	for ; ctx.Err() == nil; cadence.Sleep(ctx, scanInterval) {
-		_, _ = d.AdoptConnections(func(netip.Addr) bool { return false }) // The next scan tries again.
+		_, err := d.AdoptConnections(func(netip.Addr) bool { return false })
+		must(err)
 	}
 	return nil
+}
+
+// must fails the test at an error for which the model gives no cause.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
 }
 
 // Close implements datapath.Datapath. It always leaves the rules for the next router.

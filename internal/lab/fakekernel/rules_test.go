@@ -112,12 +112,14 @@ var table = []row{
 	{"server's datagram", leaves, dprtest.UDP, own, dns, unknown, verdicts{Copied, Passed, Passed, Passed, Passed}},
 	{"server's datagram that needs the router", leaves, dprtest.UDP, own, game, unknown, copiedIfRuns},
 	{"server's ICMP error", leaves, icmpError, own, dns, unknown, copiedIfRuns},
-	{"ICMP error of no service", leaves, icmpError, own, unused, unknown, neverSteered},
 	{"translated segment", leaves, ack, own, web, translated, verdicts{Captured, Captured, Captured, Captured, Passed}},
 	{"held reset", leaves, reset, held, web, unknown, alwaysCaptured},
 	{"abort at a held address", leaves, abort, held, web, unknown, copiedIfRuns},
 
 	// These reach the client, the stack and the TUN in each phase. So they come last, and show that no packet is on its way.
+	{"closing datagram", arrives, dprtest.UDP, own, unused, unknown, neverSteered},
+	{"closing reply", leaves, dprtest.UDP, own, unused, unknown, neverSteered},
+	{"ICMP error of no service", leaves, icmpError, own, unused, unknown, neverSteered},
 	{"FIN of no service", leaves, fin, own, unused, unknown, neverSteered},
 	{"reset", arrives, reset, own, web, unknown, verdicts{Copied, Copied, Copied, Copied, Copied}},
 }
