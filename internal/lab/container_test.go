@@ -17,17 +17,7 @@ func serveClientAddress(t *testing.T, h *Host, address string) {
 	t.Helper()
 	ln, err := h.Listen("tcp", address)
 	require.NoError(t, err)
-	t.Cleanup(func() { ln.Close() })
-	go func() {
-		for {
-			c, err := ln.Accept()
-			if err != nil {
-				return
-			}
-			_, _ = c.Write([]byte(c.RemoteAddr().String()))
-			c.Close()
-		}
-	}()
+	ServeForTest(t.Context(), t, ln, func(c net.Conn) { _, _ = c.Write([]byte(c.RemoteAddr().String())) })
 	conn, err := h.ListenPacket("udp", address)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })

@@ -293,3 +293,14 @@ func inNamespace(ns netns.NsHandle, f func() error) error {
 	}
 	return f()
 }
+
+// InParallel calls f with the numbers below n at once, and returns all errors.
+func InParallel(n int, f func(i int) error) error {
+	errs := make([]error, n)
+	var calls sync.WaitGroup
+	for i := range n {
+		calls.Go(func() { errs[i] = f(i) })
+	}
+	calls.Wait()
+	return errors.Join(errs...)
+}

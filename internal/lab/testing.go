@@ -3,9 +3,16 @@
 package lab
 
 import (
+	"context"
+	"net"
+	"net/netip"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
+	"sync"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -44,6 +51,70 @@ func (h *Host) SpawnForTest(t TB, cmd *exec.Cmd) *Process {
 	failOn(t, err)
 	t.Cleanup(p.Kill)
 	return p
+}
+
+// Link returns an interface of the host, which must exist.
+func (h *Host) Link(t TB, name string) netlink.Link {
+	t.Helper()
+	link, err := h.nl.LinkByName(name)
+	failOn(t, err)
+	return link
+}
+
+// MAC returns the MAC address of the host's eth0.
+func (h *Host) MAC(t TB) net.HardwareAddr { return h.Link(t, "eth0").Attrs().HardwareAddr }
+
+// SetNeighbour makes the host send packets for an address to another host. The entry has a state such as NUD_PERMANENT.
+func (h *Host) SetNeighbour(t TB, a netip.Addr, at *Host, state int) {
+	t.Helper()
+	failOn(t, h.nl.NeighSet(&netlink.Neigh{LinkIndex: h.Link(t, "eth0").Attrs().Index, IP: a.AsSlice(), HardwareAddr: at.MAC(t), State: state}))
+}
+
+// ReadProcNet returns a file of the host's /proc/net.
+func (h *Host) ReadProcNet(t TB, name string) string {
+	t.Helper()
+	var text []byte
+	failOn(t, h.Do(func() (err error) {
+		text, err = os.ReadFile("/proc/thread-self/net/" + name)
+		return err
+	}))
+	return string(text)
+}
+
+// Nft gives commands to the program nft, and returns its output. They must succeed. It skips the test if nft is missing.
+// Between fork and exec, the child keeps open the TUNs that parallel tests have closed.
+func (h *Host) Nft(t TB, commands string) string {
+	t.Helper()
+	cmd := exec.Command(skip.Without(t, "nft"), "-f", "-")
+	cmd.Stdin = strings.NewReader(commands)
+	output, err := h.Run(cmd)
+	if err != nil {
+		t.Fatal(err, output)
+	}
+	return output
+}
+
+// ServeForTest serves a listener's connections until the test ends or stop is called. It closes each one when serve
+// returns, when ctx is done, or at that end.
+func ServeForTest(ctx context.Context, t TB, ln net.Listener, serve func(net.Conn)) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+			serving.Go(func() {
+				defer c.Close()
+				defer context.AfterFunc(ctx, func() { c.Close() })()
+				serve(c)
+			})
+		}
+	})
+	stop = func() {
+		ln.Close()
+		cancel()
+		serving.Wait()
+	}
+	t.Cleanup(stop)
+	return stop
 }
 
 // PinDir returns a path for a router's pinned state, in a BPF file system that is removed when the test
