@@ -121,10 +121,10 @@ func (dp *testDatapath) syncNICs() error { return dp.ifaces.syncNICs(dp.importCo
 // The node applies its state twice a second.
 func TestOnlyChangesAreApplied(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer))
-	require.NoError(t, r.holdFor(addrs(r.host), time.Hour))
+	require.NoError(t, r.holdFor(r.host.Addrs(), time.Hour))
 	require.NoError(t, r.network.Close()) // from now on the peers cannot be updated
 	require.NoError(t, r.setPeers([]dpr.Peer{testPeer(l2Peer)}))
-	require.NoError(t, r.holdFor(addrs(r.host), 0))
+	require.NoError(t, r.holdFor(r.host.Addrs(), 0))
 	for range 2 { // what has failed is tried again
 		require.ErrorIs(t, r.setPeers(nil), os.ErrClosed)
 	}

@@ -34,7 +34,7 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *topology, e *fakeEngine
 			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
 			e.dp.Heartbeat()
-			test(t, w, e, addrs(w.a)[v.family], addrs(w.client)[v.family])
+			test(t, w, e, w.a.Addrs()[v.family], w.client.Addrs()[v.family])
 		})
 	}
 }
@@ -130,9 +130,8 @@ func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 		e.requireOnlySYN(t)
 		before, err := e.dp.Stats()
 		require.NoError(t, err)
-		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{
-			SrcPort: layers.TCPPort(addrPort(c.LocalAddr()).Port()), DstPort: port, Seq: 12345, SYN: true, Window: 1000,
-		}))
+		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(client, addrPort(c.LocalAddr()).Port()), netip.AddrPortFrom(a, port),
+			dprtest.Options{Flags: dprtest.SYN, Seq: 12345, Window: 1000}))
 		e.awaitStats(t, "it met the socket", func(s datapath.Stats) bool { return s.Local > before.Local })
 		echo(t, c, 100_000)
 		after, err := e.dp.Stats()
@@ -202,7 +201,8 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		serveEchoAt(t, w.a, a)
-		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
+		send(t, w.client, dprtest.TCP(netip.AddrPortFrom(client, 40001), netip.AddrPortFrom(a, port),
+			dprtest.Options{Flags: dprtest.ACK, Seq: 1, Ack: 1}))
 		e.awaitStats(t, "the kernel got it", func(s datapath.Stats) bool { return s.Local == 1 })
 		echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1)
 		e.requireOnlySYN(t)
@@ -260,8 +260,8 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)[:1]}, nil)
 	e.dp.Heartbeat()
-	for i, a := range addrs(w.a) {
-		from, to := netip.AddrPortFrom(addrs(w.client)[i], 40000), netip.AddrPortFrom(a, port)
+	for i, a := range w.a.Addrs() {
+		from, to := netip.AddrPortFrom(w.client.Addrs()[i], 40000), netip.AddrPortFrom(a, port)
 		data := dprtest.Options{ID: 7, Payload: make([]byte, 2000)}
 		fragments := func(p []byte) [][]byte { return dprtest.Fragment(p, 1280) }
 		packets := slices.Concat(
@@ -290,18 +290,16 @@ func TestErrorsAreNotCaptured(t *testing.T) {
 		echo(t, c, 1)
 		e.take()
 		quote := func(sport, dport uint16) []byte {
-			quoted := packet(t, a, client, layers.IPProtocolTCP, &layers.TCP{SrcPort: layers.TCPPort(sport), DstPort: layers.TCPPort(dport), ACK: true})
+			quoted := dprtest.TCP(netip.AddrPortFrom(a, sport), netip.AddrPortFrom(client, dport), dprtest.Options{Flags: dprtest.ACK})
 			quoted = quoted[:len(quoted)-12] // 8 bytes of TCP
 			if a.Is4() {
-				return packet(t, client, a, layers.IPProtocolICMPv4,
-					&layers.ICMPv4{TypeCode: layers.CreateICMPv4TypeCode(3, 1)}, payload(quoted))
+				return dprtest.ICMP(client, a, 3, 1, 0, dprtest.Options{Payload: quoted})
 			}
-			return packet(t, client, a, layers.IPProtocolICMPv6,
-				&layers.ICMPv6{TypeCode: layers.CreateICMPv6TypeCode(1, 3)}, payload(append(make([]byte, 4), quoted...)))
+			return dprtest.ICMP(client, a, 1, 3, 0, dprtest.Options{Payload: quoted})
 		}
-		ping := packet(t, client, a, layers.IPProtocolICMPv4, &layers.ICMPv4{TypeCode: layers.CreateICMPv4TypeCode(8, 0)})
+		ping := dprtest.ICMP(client, a, 8, 0, 0, dprtest.Options{})
 		if a.Is6() {
-			ping = packet(t, client, a, layers.IPProtocolICMPv6, &layers.ICMPv6{TypeCode: layers.CreateICMPv6TypeCode(128, 0)}, payload(make([]byte, 4)))
+			ping = dprtest.ICMP(client, a, 128, 0, 0, dprtest.Options{})
 		}
 		send(t, w.client,
 			ping,
@@ -326,12 +324,12 @@ func TestSetServices(t *testing.T) {
 	}
 	require.True(t, captured(80))
 	require.False(t, captured(81))
-	require.NoError(t, e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
+	require.NoError(t, e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: w.a.Addrs()}}))
 	require.False(t, captured(80))
 	require.True(t, captured(81))
 	err := e.dp.setServices([]dpr.Service{
-		{Proto: dpr.TCP, Port: 82, PortEnd: 65535, Addrs: addrs(w.a)},
-		{Proto: dpr.UDP, Port: 82, PortEnd: 65535, Addrs: addrs(w.a)},
+		{Proto: dpr.TCP, Port: 82, PortEnd: 65535, Addrs: w.a.Addrs()},
+		{Proto: dpr.UDP, Port: 82, PortEnd: 65535, Addrs: w.a.Addrs()},
 	})
 	require.ErrorContains(t, err, "Services[1]: more than 132096 endpoints")
 	require.True(t, captured(81), "a refused set changes nothing")
@@ -343,8 +341,8 @@ func sendSYNBurst(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr
 	t.Helper()
 	var packets [][]byte
 	for i := range syns {
-		packets = append(packets, packet(t, client, a, layers.IPProtocolTCP,
-			&layers.TCP{SrcPort: layers.TCPPort(10000 + i), DstPort: port, Seq: 1, SYN: true, Window: 1000}))
+		packets = append(packets, dprtest.TCP(netip.AddrPortFrom(client, uint16(10000+i)), netip.AddrPortFrom(a, port),
+			dprtest.Options{Flags: dprtest.SYN, Seq: 1, Window: 1000}))
 	}
 	c := dial(t, w.client, netip.AddrPortFrom(a, port))
 	echo(t, c, 1)
@@ -365,7 +363,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
 			e.dp.Heartbeat()
-			a, client := addrs(w.a)[i], addrs(w.client)[i]
+			a, client := w.a.Addrs()[i], w.client.Addrs()[i]
 			serveEchoAt(t, w.a, a)
 			got, took := sendSYNBurst(t, w, e, a, client, syns)
 			require.Positive(t, got.LimitedSYN)
@@ -378,7 +376,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 				echo(t, dial(t, w.client, netip.AddrPortFrom(a, port)), 1000)
 			}
 			e.take()
-			send(t, w.client, packet(t, client, a, layers.IPProtocolUDP, &layers.UDP{SrcPort: 9999, DstPort: 1000}))
+			send(t, w.client, dprtest.UDP(netip.AddrPortFrom(client, 9999), netip.AddrPortFrom(a, 1000), dprtest.Options{}))
 			require.NotNil(t, e.await(t, 1)[0].Layer(layers.LayerTypeUDP))
 			require.Equal(t, empty, lookUp[datapathBucket](t, bucket, uint32(0)))
 		})
@@ -398,8 +396,9 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 // Only replies to this host's own probes go to the engine.
 func TestProbeReplies(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		reply := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
-			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Ack: 1, RST: true, ACK: true, Window: datapath.ProbeWindow})
+		reply := func(from netip.Addr, sport, dport uint16) []byte {
+			return dprtest.TCP(netip.AddrPortFrom(from, sport), netip.AddrPortFrom(a, dport),
+				dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Ack: 1, Window: datapath.ProbeWindow})
 		}
 		send(t, w.client,
 			reply(client, port, datapath.FirstProbePort), // not from an address of a service

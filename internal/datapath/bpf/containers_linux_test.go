@@ -25,7 +25,7 @@ func TestConnectionsOfContainers(t *testing.T) {
 	c := dial(t, client, netip.AddrPortFrom(r.host.Addr4(), 8000))
 	echo(t, c, 1)
 
-	require.NoError(t, r.setServices([]dpr.Service{{Name: "app", Proto: dpr.TCP, Port: 8000, Addrs: addrs(r.host)}}))
+	require.NoError(t, r.setServices([]dpr.Service{{Name: "app", Proto: dpr.TCP, Port: 8000, Addrs: r.host.Addrs()}}))
 	require.EqualValues(t, 1, r.Sockets("app").Live.Load())
 	sweepMuchLater := func() (entries int32) {
 		now := r.router.ticks()

@@ -32,7 +32,7 @@ func TestFailuresBeforeThePrograms(t *testing.T) {
 
 func TestFailuresOfStart(t *testing.T) {
 	r := newSerialRig(t)
-	before := listNetwork(t, r.host)
+	before := r.host.ListNetwork(t)
 	cfg, err := r.config.withDefaults()
 	require.NoError(t, err)
 	for in := range lab.Injections(t) {
@@ -46,7 +46,7 @@ func TestFailuresOfStart(t *testing.T) {
 			return n.Attach()
 		})
 		require.NoError(t, n.Close())
-		requireSame(t, before, listNetwork(t, r.host), in.Site)
+		lab.RequireSame(t, before, r.host.ListNetwork(t), in.Site)
 	}
 }
 
@@ -79,7 +79,7 @@ func TestFailuresOfClose(t *testing.T) {
 
 func TestFailuresOfApply(t *testing.T) {
 	r, peer := newSerialRig(t).start(), testPeer(l2Peer)
-	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
+	peer.Counterparts = counterparts(peer.Addrs, r.host.Addrs())
 	for in := range lab.Injections(t) {
 		r.requireReported(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its path
 		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
@@ -133,7 +133,7 @@ func TestFailuresOfRestore(t *testing.T) {
 	r := newSerialRig(t).keepPins()
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	require.True(t, r.installs(r.flow(1, tunnelPeer)))
-	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.TunnelAndBack.Put(uint32(1), uint32(1))))
+	require.NoError(t, errors.Join(r.holdFor(r.host.Addrs(), time.Hour), r.progs.objects.TunnelAndBack.Put(uint32(1), uint32(1))))
 	pins := r.progs.pins
 	r.config.Pin = "" // so that the old maps stay
 	d := r.start().progs
@@ -142,7 +142,7 @@ func TestFailuresOfRestore(t *testing.T) {
 	defer func() { d.pins = nil }()
 	for in := range lab.Injections(t) {
 		d.peerMaps = newPeerMaps()
-		require.NoError(t, r.holdFor(addrs(r.host), 0))
+		require.NoError(t, r.holdFor(r.host.Addrs(), 0))
 		_ = d.flows.remove(new(keyOf(r.flow(1, tunnelPeer)))) // the last round may not have added it
 		r.requireReported(in, r.newRestorer().restorePinned)
 	}

@@ -42,9 +42,7 @@ func (r *rig) runUntilEnd() {
 }
 
 func (r *rig) linkNamed(name string) netlink.Link {
-	link, err := r.host.Netlink().LinkByName(name)
-	require.NoError(r.t, err)
-	return link
+	return r.host.Link(r.t, name)
 }
 
 // filters returns the filters on an interface, as another program sees them.

@@ -23,7 +23,7 @@ func TestTunnelToASocket(t *testing.T) {
 			w := newTopology(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
 			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelAndBack)
-			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
+			cfg.Node, peer.Node = at(w.a.Addrs(), gue.Port), at(w.b.Addrs(), gue.Port)
 			a := startEngine(t, w.a, cfg, redirectToPeer)
 			require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
 			a.dp.Heartbeat()
@@ -42,7 +42,7 @@ func TestTunnelToASocket(t *testing.T) {
 			}))
 			defer client.Close()
 
-			from, l4 := at(addrs(w.client), 4000), uint16(header.IPv4Len+20*i)
+			from, l4 := at(w.client.Addrs(), 4000), uint16(header.IPv4Len+20*i)
 			write := func(d dpr.Writer, b []byte, gso dpr.GSO) {
 				n, err := d.Write([]dpr.Packet{{Buf: b, Len: len(b), GSO: gso, Peer: 1}})
 				require.NoError(t, err)
@@ -55,22 +55,16 @@ func TestTunnelToASocket(t *testing.T) {
 				require.Equal(t, dpr.TunnelAndBack, pkts[0].FromMode)
 				return pkts[0]
 			}
-			write(client, dprtest.TCP(from, at(addrs(w.a), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})
+			write(client, dprtest.TCP(from, at(w.a.Addrs(), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})
 			syn := read()
 			require.NoError(t, dprtest.Check(syn.Bytes()))
 			require.Zero(t, syn.GSO)
 
 			data := dprtest.Options{Flags: dprtest.ACK, Seq: 1, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.ChecksumPartial}
-			long := dprtest.TCP(from, at(addrs(w.a), port), data)
+			long := dprtest.TCP(from, at(w.a.Addrs(), port), data)
 			gso := dpr.GSO{Type: dpr.GSOTCP4 + dpr.GSOType(i), NeedsCsum: true, CsumStart: l4, CsumOffset: 16, HdrLen: l4 + 20, Size: 1000}
-			nic, err := w.client.Netlink().LinkByName("eth0")
-			require.NoError(t, err)
-			nicOfA, err := w.a.Netlink().LinkByName("eth0")
-			require.NoError(t, err)
 			// Only to a neighbour that is resolved does a GSO packet leave whole.
-			require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
-				LinkIndex: nic.Attrs().Index, IP: at(addrs(w.a), 0).Addr().AsSlice(), HardwareAddr: nicOfA.Attrs().HardwareAddr, State: netlink.NUD_PERMANENT,
-			}))
+			w.client.SetNeighbour(t, w.a.Addrs()[i], w.a, netlink.NUD_PERMANENT)
 			write(client, long, gso)
 			got := read()
 			require.Equal(t, long[l4:], got.Bytes()[l4:])
@@ -78,9 +72,9 @@ func TestTunnelToASocket(t *testing.T) {
 			require.Equal(t, gso, got.GSO)
 
 			gso = dpr.GSO{Type: dpr.GSOUDP, NeedsCsum: true, CsumStart: l4, CsumOffset: 6, HdrLen: l4 + 8, Size: 1000}
-			write(client, dprtest.UDP(from, at(addrs(w.a), 1000), dprtest.Options{}), dpr.GSO{})
+			write(client, dprtest.UDP(from, at(w.a.Addrs(), 1000), dprtest.Options{}), dpr.GSO{})
 			read()
-			write(client, dprtest.UDP(from, at(addrs(w.a), 1000), data), gso)
+			write(client, dprtest.UDP(from, at(w.a.Addrs(), 1000), data), gso)
 			for left := 5000; left > 0; left -= got.Len - int(gso.HdrLen) {
 				got = read()
 				if got.Len != int(gso.HdrLen+gso.Size) { // before Linux 6.2 the client cuts it
@@ -92,7 +86,7 @@ func TestTunnelToASocket(t *testing.T) {
 			require.NoError(t, err)
 			defer server.Close()
 			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
-			write(b, dprtest.UDP(at(addrs(w.client), 4001), at(addrs(w.b), 1000), data), gso)
+			write(b, dprtest.UDP(at(w.client.Addrs(), 4001), at(w.b.Addrs(), 1000), data), gso)
 			for range 5 {
 				n, _, err := server.ReadFrom(make([]byte, 9000))
 				require.NoError(t, err)

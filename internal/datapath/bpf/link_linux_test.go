@@ -2,6 +2,7 @@ package bpf
 
 import (
 	"errors"
+	"net/netip"
 	"testing"
 
 	"github.com/google/gopacket"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // A packetSocket sends and receives frames on a host's eth0.
@@ -18,8 +20,7 @@ type packetSocket struct{ fd, index int }
 
 func openLink(t *testing.T, h *lab.Host, protocol uint16) packetSocket {
 	t.Helper()
-	link, err := h.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
+	link := h.Link(t, "eth0")
 	s := packetSocket{index: link.Attrs().Index}
 	protocol = protocol<<8 | protocol>>8
 	require.NoError(t, h.Do(func() (err error) {
@@ -57,14 +58,14 @@ func TestExtensionHeaders(t *testing.T) {
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
 	e.dp.Heartbeat()
-	tcp := packet(t, w.client.Addr6(), w.a.Addr6(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true})[40:]
+	tcp := dprtest.TCP(netip.AddrPortFrom(w.client.Addr6(), 1), netip.AddrPortFrom(w.a.Addr6(), port), dprtest.Options{Flags: dprtest.SYN})[40:]
 	options := func(kinds ...byte) []byte {
 		kinds = append(kinds, byte(layers.IPProtocolTCP))
 		var chain []byte
 		for _, next := range kinds[1:] {
 			chain = append(chain, next, 0, 0, 0, 0, 0, 0, 0) // padding, or no segments left
 		}
-		return packet(t, w.client.Addr6(), w.a.Addr6(), layers.IPProtocol(kinds[0]), payload(append(chain, tcp...)))
+		return dprtest.IP(w.client.Addr6(), w.a.Addr6(), kinds[0], dprtest.Options{Payload: append(chain, tcp...)})
 	}
 	send(t, w.client,
 		options(60, 60, 60, 60, 60, 60, 60, 60, 60), // one too many

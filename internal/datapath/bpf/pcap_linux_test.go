@@ -37,7 +37,7 @@ func TestDifferentialCaptures(t *testing.T) {
 }
 
 func (s *diffHost) captureRoles(family int) []role {
-	own := addrs(s.host)[family]
+	own := s.host.Addrs()[family]
 	return []role{
 		{name: "entry host", frontend: own, chosen: tunnelAndBackPeer},
 		{name: "serving by L2", frontend: peerAddrs(l2Peer)[family], server: own},

@@ -9,13 +9,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
-	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -24,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/auth/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -110,7 +109,7 @@ func TestWhoInheritsPins(t *testing.T) {
 	pin, peer := lab.PinDir(t), peerAt(w.b, dpr.Tunnel)
 	a, _ := startPinnedEngine(t, w, w.a, pin)
 	require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
-	redirectToPeer(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
+	redirectToPeer(a, dprtest.TCP(netip.AddrPortFrom(w.client.Addr4(), 1), netip.AddrPortFrom(w.a.Addr4(), port), dprtest.Options{Flags: dprtest.SYN}))
 	require.NoError(t, errors.Join(a.dp.Close(), a.tun.Close()))
 
 	a, _ = startPinnedEngine(t, w, w.a, pin)
@@ -205,15 +204,9 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 // dialFrom connects to the service at an address, from a port that other connections may have, too.
 func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
 	t.Helper()
-	d := net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{Port: from}, Control: func(_, _ string, raw syscall.RawConn) (err error) {
-		failed := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
-		return errors.Join(failed, err)
-	}}
-	var c net.Conn
-	require.NoError(t, h.Do(func() (err error) {
-		c, err = d.Dial("tcp", netip.AddrPortFrom(to, port).String())
-		return err
-	}))
+	d := net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{Port: from}, Control: lab.EnableOption(unix.SOL_SOCKET, unix.SO_REUSEADDR)}
+	c, err := h.DialWith(t.Context(), &d, "tcp", netip.AddrPortFrom(to, port).String())
+	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	return c.(*net.TCPConn)
@@ -241,9 +234,9 @@ func TestPinCannotBeUsed(t *testing.T) {
 func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t).keepPins()
 	r.config.noTCX = true
-	before := listNetwork(t, r.start().host)
+	before := r.start().host.ListNetwork(t)
 	r.config.Node = netip.AddrPortFrom(r.host.Addr6(), 6080)
-	requireSame(t, before, listNetwork(t, r.start().host))
+	lab.RequireSame(t, before, r.start().host.ListNetwork(t))
 	require.Contains(t, r.log.String(), "the last router had another address")
 }
 

@@ -2,6 +2,7 @@ package bpf
 
 import (
 	"fmt"
+	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -36,7 +37,7 @@ func TestPrefix(t *testing.T) {
 			engines := make([]*fakeEngine, 2)
 			for i, h := range []*lab.Host{w.a, w.b} {
 				cfg, decide := w.config(h, false), redirectToPeer
-				cfg.Services[0].Addrs = append(addrs(h), prefixes[i])
+				cfg.Services[0].Addrs = append(h.Addrs(), prefixes[i])
 				if h == w.b {
 					decide = nil
 				}
@@ -55,13 +56,7 @@ func TestPrefix(t *testing.T) {
 
 			ln, err := w.b.Listen("tcp", ":80")
 			require.NoError(t, err)
-			defer ln.Close()
-			go func() {
-				for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
-					fmt.Fprint(c, c.LocalAddr())
-					c.Close()
-				}
-			}()
+			lab.ServeForTest(t.Context(), t, ln, func(c net.Conn) { fmt.Fprint(c, c.LocalAddr()) })
 			if mode == dpr.TunnelAndBack {
 				prefixes = prefixes[:1] // the network lets b send only from its own addresses
 			}

@@ -112,7 +112,7 @@ func TestStartAfterKill(t *testing.T) {
 			e.requireOnlySYN(t)
 			require.NoError(t, e.dp.Close())
 			require.NoError(t, e.tun.Close())
-			requireSame(t, before, dump(t, w.a))
+			lab.RequireSame(t, before, dump(t, w.a))
 		})
 	}
 }

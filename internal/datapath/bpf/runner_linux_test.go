@@ -88,7 +88,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	require.NoError(t, err)
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{
-		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
+		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(k.host.Addrs()[family], 6080),
 		SYNRate: -1, MaxFlows: fewFlows,
 	}
 	for _, change := range changes {
@@ -110,12 +110,11 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer, tunnelAndBackPeer} {
 		p := peerAddrs(id)[:len(own)]
 		peers = append(peers, dpr.Peer{
-			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,
+			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, k.host.Addrs()), Mode: dpr.ForwardingMode(id), MTU: 1500,
 		})
 	}
 	require.NoError(t, k.setPeers(peers))
-	link, err := k.host.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
+	link := k.host.Link(t, "eth0")
 	k.nic = uint32(link.Attrs().Index)
 	k.head = append(append([]byte(link.Attrs().HardwareAddr), net.HardwareAddr{2, 0, 0, 0, 0, 9}...), 0, 0)
 	return k

@@ -27,7 +27,7 @@ type role struct {
 
 // roles returns all roles of an address family.
 func (s *diffHost) roles(family int) (all []role) {
-	own := addrs(s.host)[family]
+	own := s.host.Addrs()[family]
 	entered := [][2]netip.Addr{{own, own}, {takenOver[family], own}}
 	if family == 1 {
 		entered = append(entered, [2]netip.Addr{ownNetwork.Next(), ownNetwork.Next()})
@@ -169,11 +169,11 @@ func (s *diffHost) scripts(family int) (all []script) {
 			})
 		}
 	}
-	member := s.newDialogue(role{frontend: peerAddrs(l2Peer)[family], server: addrs(s.host)[family]}, withPort(s.addrsOf(family).peer[dpr.Tunnel], 40000))
+	member := s.newDialogue(role{frontend: peerAddrs(l2Peer)[family], server: s.host.Addrs()[family]}, withPort(s.addrsOf(family).peer[dpr.Tunnel], 40000))
 	member.begin()
 	member.proceed()
 	all = append(all, script{name: "a peer as the client", packets: member.packets})
-	ownGame := netip.AddrPortFrom(addrs(s.host)[family], member.game.Port())
+	ownGame := netip.AddrPortFrom(s.host.Addrs()[family], member.game.Port())
 	toPeer := dprtest.UDP(ownGame, member.game, dprtest.Options{})
 	fromPeer := dprtest.UDP(member.game, ownGame, dprtest.Options{})
 	all = append(all, script{name: "the host asks a peer's server", chosen: tunnelPeer, packets: [][]byte{toPeer, fromPeer, toPeer, fromPeer}})
@@ -203,7 +203,7 @@ func (d *dialogue) addStrays() {
 	d.addRequests(dprtest.TCP(d.client, d.web, data))
 	own := role{frontend: d.web.Addr(), server: cmp.Or(d.role.server, d.web.Addr())} // the stack refuses it
 	if i := slices.Index(takenOver, own.server); i >= 0 {
-		own.server = addrs(d.host)[i]
+		own.server = d.host.Addrs()[i]
 	}
 	d.packets = append(d.packets, d.reply(own, tuple{header.ProtoTCP, d.web, d.client}, dprtest.TCP(d.web, d.client, reset)))
 	for _, seq := range []uint32{1000, 1000, 5000} {
@@ -214,7 +214,7 @@ func (d *dialogue) addStrays() {
 
 // collisions returns scripts in which a client dials two addresses from one port, and this host serves both.
 func (s *diffHost) collisions(family int) (all []script) {
-	own := addrs(s.host)[family]
+	own := s.host.Addrs()[family]
 	direct, overL2 := role{frontend: own, server: own}, role{frontend: peerAddrs(l2Peer)[family], server: own}
 	andBack := role{frontend: peerAddrs(tunnelAndBackPeer)[family], server: own, via: tunnelAndBackPeer, andBack: true}
 	for i, pair := range [][2]role{{direct, overL2}, {overL2, direct}, {overL2, andBack}, {andBack, {frontend: takenOver[family], server: own}}} {
@@ -284,7 +284,7 @@ func (s *diffHost) edgeCases(family int) (all []script) {
 
 // flowsOfAllKinds returns packets that begin flows of one client at several frontends, and others that continue them.
 func (s *diffHost) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, proceed [][]byte) {
-	own := addrs(s.host)[family]
+	own := s.host.Addrs()[family]
 	entry := role{frontend: own, chosen: chosen}
 	if chosen == 0 {
 		entry.server = own
@@ -356,9 +356,9 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 // sendFirst lets the host send from its services' ports, before the client has sent anything. What the client then sends
 // are answers only if they go to the address from which the host has sent.
 func (d *dialogue) sendFirst() {
-	own := addrs(d.host)[0]
+	own := d.host.Addrs()[0]
 	if d.client.Addr().Is6() {
-		own = addrs(d.host)[1]
+		own = d.host.Addrs()[1]
 	}
 	from := netip.AddrPortFrom(own, d.game.Port())
 	short := dprtest.Options{Payload: []byte("time?")}

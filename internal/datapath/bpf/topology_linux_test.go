@@ -77,18 +77,11 @@ func newSerialTopology(t *testing.T) *topology {
 	return w
 }
 
-func addrs(h *lab.Host) []netip.Addr {
-	if !h.Addr6().IsValid() {
-		return []netip.Addr{h.Addr4()}
-	}
-	return []netip.Addr{h.Addr4(), h.Addr6()}
-}
-
 // services returns TCP on port 80 and a range of UDP ports, on the host's addresses.
 func services(h *lab.Host) []dpr.Service {
 	return []dpr.Service{
-		{Name: "web", Proto: dpr.TCP, Port: port, Addrs: addrs(h)},
-		{Name: "game", Proto: dpr.UDP, Port: 1000, PortEnd: 1009, Addrs: addrs(h)},
+		{Name: "web", Proto: dpr.TCP, Port: port, Addrs: h.Addrs()},
+		{Name: "game", Proto: dpr.UDP, Port: 1000, PortEnd: 1009, Addrs: h.Addrs()},
 	}
 }
 
@@ -105,7 +98,7 @@ func peerAt(h *lab.Host, mode dpr.ForwardingMode) dpr.Peer {
 	}
 	return dpr.Peer{
 		ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Mode: mode, MTU: 1500,
-		Addrs: addrs(h), Counterparts: counterparts(addrs(h), []netip.Addr{step(h.Addr4()), step(h.Addr6())}),
+		Addrs: h.Addrs(), Counterparts: counterparts(h.Addrs(), []netip.Addr{step(h.Addr4()), step(h.Addr6())}),
 	}
 }
 
@@ -269,23 +262,9 @@ func serveEcho(t *testing.T, h *lab.Host, address string) {
 	t.Helper()
 	ln, err := h.Listen("tcp", address)
 	require.NoError(t, err)
-	var wg sync.WaitGroup
-	wg.Go(func() {
-		for {
-			c, err := ln.Accept()
-			if err != nil {
-				return
-			}
-			wg.Go(func() {
-				defer c.Close()
-				_ = c.SetDeadline(time.Now().Add(limit))
-				_, _ = io.Copy(c, c)
-			})
-		}
-	})
-	t.Cleanup(func() {
-		ln.Close()
-		wg.Wait()
+	lab.ServeForTest(context.Background(), t, ln, func(c net.Conn) {
+		_ = c.SetDeadline(time.Now().Add(limit))
+		_, _ = io.Copy(c, c)
 	})
 }
 
@@ -335,28 +314,6 @@ func finish(t *testing.T, c *net.TCPConn) {
 	require.NoError(t, c.Close())
 }
 
-// packet builds an IP packet.
-func packet(t *testing.T, src, dst netip.Addr, proto layers.IPProtocol, rest ...gopacket.SerializableLayer) []byte {
-	t.Helper()
-	var ip gopacket.NetworkLayer
-	if src.Is4() {
-		ip = &layers.IPv4{Version: 4, Id: 1, TTL: 64, Protocol: proto, SrcIP: src.AsSlice(), DstIP: dst.AsSlice()}
-	} else {
-		ip = &layers.IPv6{Version: 6, HopLimit: 64, NextHeader: proto, SrcIP: src.AsSlice(), DstIP: dst.AsSlice()}
-	}
-	for _, l := range rest {
-		if c, ok := l.(interface {
-			SetNetworkLayerForChecksum(gopacket.NetworkLayer) error
-		}); ok {
-			require.NoError(t, c.SetNetworkLayerForChecksum(ip))
-		}
-	}
-	b := gopacket.NewSerializeBuffer()
-	all := append([]gopacket.SerializableLayer{ip.(gopacket.SerializableLayer)}, rest...)
-	require.NoError(t, gopacket.SerializeLayers(b, gopacket.SerializeOptions{FixLengths: true, ComputeChecksums: true}, all...))
-	return b.Bytes()
-}
-
 func send(t *testing.T, h *lab.Host, packets ...[]byte) {
 	t.Helper()
 	require.NoError(t, h.Send(packets...))
@@ -365,11 +322,4 @@ func send(t *testing.T, h *lab.Host, packets ...[]byte) {
 func addrPort(a net.Addr) netip.AddrPort {
 	ap := a.(*net.TCPAddr).AddrPort()
 	return netip.AddrPortFrom(ap.Addr().Unmap(), ap.Port())
-}
-
-func mac(t *testing.T, h *lab.Host) string {
-	t.Helper()
-	link, err := h.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
-	return link.Attrs().HardwareAddr.String()
 }

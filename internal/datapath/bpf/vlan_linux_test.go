@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 const (
@@ -28,13 +29,7 @@ type framer struct {
 
 func newFramer(t *testing.T, w *topology, from, to netip.Addr) *framer {
 	t.Helper()
-	f := &framer{link: openLink(t, w.client, 0), from: from, to: to}
-	var err error
-	f.own, err = net.ParseMAC(mac(t, w.client))
-	require.NoError(t, err)
-	f.other, err = net.ParseMAC(mac(t, w.a))
-	require.NoError(t, err)
-	return f
+	return &framer{link: openLink(t, w.client, 0), own: w.client.MAC(t), other: w.a.MAC(t), from: from, to: to}
 }
 
 // send sends a SYN from the port. tags begin with the outermost one; each has its Ethernet
@@ -56,8 +51,8 @@ func (f *framer) sendLong(t *testing.T, sport uint16, to net.HardwareAddr, data 
 		frame = binary.BigEndian.AppendUint32(frame, tag)
 	}
 	frame = binary.BigEndian.AppendUint16(frame, inner)
-	frame = append(frame, packet(t, f.from, f.to, layers.IPProtocolTCP,
-		&layers.TCP{SrcPort: layers.TCPPort(sport), DstPort: port, SYN: true}, payload(make([]byte, data)))...)
+	frame = append(frame, dprtest.TCP(netip.AddrPortFrom(f.from, sport), netip.AddrPortFrom(f.to, port),
+		dprtest.Options{Flags: dprtest.SYN, Payload: make([]byte, data)})...)
 	f.link.send(t, payload(frame))
 }
 

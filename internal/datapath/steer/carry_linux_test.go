@@ -339,8 +339,7 @@ func TestLogSaysOnceWhyNothingIsCarried(t *testing.T) {
 	r.setHeartbeats(t, setFresh, setAlive)
 	require.Zero(t, r.logged("does not carry"))
 
-	parent, err := r.client.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
+	parent := r.client.Link(t, "eth0")
 	var namespace *os.File
 	require.NoError(t, r.server.Do(func() (err error) {
 		namespace, err = os.Open("/proc/thread-self/ns/net")

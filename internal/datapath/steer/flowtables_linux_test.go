@@ -6,11 +6,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // This needs no flowtable, which many kernels lack. TestGuestFlowtable has one.
 func TestOnlyNATOfAServiceCounts(t *testing.T) {
-	runNft := findNft(t)
+	skip.Without(t, "nft") // the test starts processes, so it must not run beside others
 	r := newHosts(t)
 	state := defaultState()
 	withWide := state.Services
@@ -20,7 +21,7 @@ func TestOnlyNATOfAServiceCounts(t *testing.T) {
 	}
 	r.open(t, Config{Services: state.Services})
 	translates := func(rule string) bool {
-		runNft(r.server, "table inet nat; delete table inet nat; table inet nat { chain c { type nat hook prerouting priority dstnat; "+rule+"; }; }", "-f", "-")
+		r.server.Nft(t, "table inet nat; delete table inet nat; table inet nat { chain c { type nat hook prerouting priority dstnat; "+rule+"; }; }")
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return r.mayTranslateService()

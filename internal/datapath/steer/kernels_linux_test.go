@@ -19,8 +19,7 @@ func TestGuestFQ(t *testing.T) {
 	c := r.carry(t, v4).via
 	require.True(t, r.isCarried(t, c, dprtest.ACK))
 
-	eth0, err := r.server.Netlink().LinkByName("eth0")
-	require.NoError(t, err)
+	eth0 := r.server.Link(t, "eth0")
 	fq := netlink.NewFq(netlink.QdiscAttrs{LinkIndex: eth0.Attrs().Index, Parent: netlink.HANDLE_ROOT})
 	require.NoError(t, r.server.Netlink().QdiscAdd(fq))
 	require.Eventually(t, func() bool { return !r.isCarried(t, c, dprtest.ACK) }, timeout, tick)

@@ -76,13 +76,7 @@ func TestResetsArriveWithoutARouter(t *testing.T) {
 					return err
 				}
 				defer c.Close()
-				socket, err := c.(*net.TCPConn).SyscallConn()
-				if err != nil {
-					return err
-				}
-				return socket.Control(func(fd uintptr) { // The socket vanishes without a word.
-					require.NoError(t, unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_REPAIR, 1))
-				})
+				return lab.SetOption(c, unix.IPPROTO_TCP, unix.TCP_REPAIR, 1) // The socket vanishes without a word.
 			}))
 		}
 	})
@@ -123,8 +117,7 @@ func TestFirewallJudgesResetsWithoutARouter(t *testing.T) {
 		t.AddHook("input", unix.NF_INET_LOCAL_IN, 0)
 		t.AddRule("input", nft.ArrivesBy("eth0"), isTCP, nft.Ports(srcPortOffset, refused, refused), nft.Drop)
 	}, "firewall")
-	eth1, err := r.server.Netlink().LinkByName("eth1")
-	require.NoError(t, err)
+	eth1 := r.server.Link(t, "eth1")
 	eachFamily(t, func(t *testing.T, a addrs) {
 		// The forged source is a neighbour on the other interface. A copy for an unknown one would never get out anyway.
 		forged := a.side.Next()

@@ -31,8 +31,7 @@ func TestOnlyACardOnTheSameNetworkIsAsTrusted(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newHosts(t)
 			for card, list := range map[string][]string{"eth1": tt.own, "eth0": {tt.other}} {
-				link, err := r.server.Netlink().LinkByName(card)
-				require.NoError(t, err)
+				link := r.server.Link(t, card)
 				for _, prefix := range list {
 					a, err := netlink.ParseAddr(prefix)
 					require.NoError(t, err)
