@@ -90,7 +90,7 @@ func (l layout) switchOff(s *site, moves bool) {
 	}
 	time.Sleep(3 * time.Second) // a takeover takes two
 	var broken atomic.Int32
-	_ = inParallel(len(s.held), func(i int) error {
+	_ = lab.InParallel(len(s.held), func(i int) error {
 		c := s.held[i]
 		defer time.AfterFunc(2*time.Second, func() { c.Close() }).Stop()
 		if c.exchange() != nil {
@@ -212,7 +212,7 @@ func (s *site) compareMeanWaits(dialled []int) (redirected int) {
 	var mu sync.Mutex
 	served := make(map[string]int)
 	waited := make(map[string]time.Duration)
-	require.NoError(s.t, inParallel(len(dialled), func(i int) error {
+	require.NoError(s.t, lab.InParallel(len(dialled), func(i int) error {
 		entry := s.host(dialled[i])
 		for isEnough := false; !isEnough; {
 			server, wait, err := s.timeRequest(ctx, entry)

@@ -266,7 +266,7 @@ func runRequestsOnce(s *site) {
 		const n = 12
 		first, servers := len(want), make([]string, n)
 		name := func(i int) string { return fmt.Sprintf("%0*d", length, first+i) }
-		require.NoError(s.t, inParallel(n, func(i int) error {
+		require.NoError(s.t, lab.InParallel(n, func(i int) error {
 			return s.client.Do(func() error {
 				conn, err := dialer.Dial("tcp", netip.AddrPortFrom(h1.frontend, 80).String())
 				if err != nil {

@@ -32,7 +32,7 @@ func (h *host) connectBystanders(clients ...machine) {
 	require.NoError(h.t, err)
 	defer ln.Close()
 	for _, client := range clients {
-		for _, addr := range h.bothAddrs() {
+		for _, addr := range h.Addrs() {
 			dialled, err := client.DialContext(h.t.Context(), "tcp", netip.AddrPortFrom(addr, port).String())
 			require.NoError(h.t, err)
 			h.t.Cleanup(func() { dialled.Close() })

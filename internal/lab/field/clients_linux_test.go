@@ -252,19 +252,8 @@ func (s *site) exchangeWithoutRouters() {
 func (s *site) exchangeOn(all []*connection) {
 	s.t.Helper()
 	for some := range slices.Chunk(all, 9) {
-		require.NoError(s.t, inParallel(len(some), func(i int) error { return some[i].exchange() }))
+		require.NoError(s.t, lab.InParallel(len(some), func(i int) error { return some[i].exchange() }))
 	}
-}
-
-// inParallel calls f with the numbers below n at once, and returns all errors.
-func inParallel(n int, f func(i int) error) error {
-	errs := make([]error, n)
-	var calls sync.WaitGroup
-	for i := range n {
-		calls.Go(func() { errs[i] = f(i) })
-	}
-	calls.Wait()
-	return errors.Join(errs...)
 }
 
 // underLoad calls f while all held connections exchange data, and while new ones come and go at each host.

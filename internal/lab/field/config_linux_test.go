@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -185,7 +186,7 @@ func (s *site) dialRepeatedly() (served *atomic.Int64, stop func() error) {
 	ctx, cancel := context.WithCancel(s.t.Context())
 	ended := make(chan error, 1)
 	go func() {
-		ended <- inParallel(len(s.hosts), func(i int) (failed error) {
+		ended <- lab.InParallel(len(s.hosts), func(i int) (failed error) {
 			for ; ctx.Err() == nil; time.Sleep(time.Millisecond) { // without a pause the load would take most of the time
 				c, err := s.dial(s.hosts[i])
 				if err == nil {

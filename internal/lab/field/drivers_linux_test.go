@@ -78,7 +78,7 @@ func (s *site) transferBy(path string, g *guest) {
 // must serve them. So each host is the entry host of some, and the serving host of others.
 func (s *site) transferAll() {
 	for _, h := range s.hosts {
-		for _, h.frontend = range h.bothAddrs() {
+		for _, h.frontend = range h.Addrs() {
 			s.transferByTCP(h)
 			s.transferByUDP(h)
 		}

@@ -21,7 +21,7 @@ func (h *host) embed(datapath node.Datapath) (n *node.Node) {
 	require.NoError(h.t, h.Do(func() (err error) {
 		n, err = node.Start(node.Config{
 			ID: h.Name(), Addr: h.Addr4(), Keys: []string{"00112233445566778899aabbccddeeff"}, Period: 250 * time.Millisecond, Datapath: datapath, NoPin: true,
-			Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{h.Addr4(), h.Addr6()}}}, Logger: slog.New(slog.DiscardHandler),
+			Services: []node.Service{{Name: "web", Port: 80, Addrs: h.Addrs()}}, Logger: slog.New(slog.DiscardHandler),
 		})
 		return err
 	}))
@@ -61,7 +61,7 @@ func TestEmbeddedRouter(t *testing.T) {
 			a.awaitPeers(1)
 
 			require.Contains(t, a.drain("b"), "b is draining")
-			for _, b.frontend = range b.bothAddrs() {
+			for _, b.frontend = range b.Addrs() {
 				c := s.dialUntilServedBy(b, "a")
 				for _, h := range s.hosts {
 					h.awaitOutput("explain "+c.LocalAddr().String(), `dialled b at .* is served by a .*: b may get no new connections`)

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
@@ -118,7 +119,7 @@ func (s *site) banStranger(hook, verdict string) {
 // admitOnlyAtTheEntry requires that peers serve the client while the stranger knocks, and that nobody answers the stranger.
 func admitOnlyAtTheEntry(s *site) {
 	h1 := s.host(1)
-	for _, h1.frontend = range h1.bothAddrs() {
+	for _, h1.frontend = range h1.Addrs() {
 		s.awaitRedirect(h1)
 		frontend := netip.AddrPortFrom(h1.frontend, 80).String()
 		var stranger sync.WaitGroup
@@ -137,7 +138,7 @@ func admitOnlyAtTheEntry(s *site) {
 
 // requireUnanswered sends a datagram from each of many ports. None may get a reply.
 func (m machine) requireUnanswered(address string) {
-	require.NoError(m.t, inParallel(20, func(int) error {
+	require.NoError(m.t, lab.InParallel(20, func(int) error {
 		c, err := m.DialContext(context.Background(), "udp", address)
 		if err != nil {
 			return err

@@ -276,7 +276,7 @@ func (h *host) awaitLog(text string) {
 // countServers dials a host n times at once, and counts who serves. The name "" stands for a failure.
 func (s *site) countServers(to *host, n int) map[string]int {
 	names := make([]string, n)
-	_ = inParallel(n, func(i int) error {
+	_ = lab.InParallel(n, func(i int) error {
 		names[i] = s.dialForName(to, shortTimeout)
 		return nil
 	})
@@ -291,7 +291,7 @@ func (s *site) countServers(to *host, n int) map[string]int {
 func (h *host) serveWith(serve func(net.Conn)) {
 	ln, err := h.Listen("tcp", ":80")
 	require.NoError(h.t, err)
-	h.accept(h.t.Context(), ln, serve)
+	lab.ServeForTest(h.t.Context(), h.t, ln, serve)
 }
 
 // dialForName dials a host, and returns the name of the server, or "" if none greets in time.

@@ -92,12 +92,10 @@ func balanceBothFamilies(s *site) {
 	s.configureAll("timeouts", "{closed: 1s}") // so that an entry that was ended is soon gone
 }
 
-func (h *host) bothAddrs() []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
-
 // holdInBothFamilies holds connections to each address of h1, and waits until their serving hosts have confirmed them.
 func (s *site) holdInBothFamilies() {
 	h1 := s.host(1)
-	for _, h1.frontend = range h1.bothAddrs() {
+	for _, h1.frontend = range h1.Addrs() {
 		s.dialMany(h1, 9, s.hold)
 	}
 	if !s.control {
@@ -233,8 +231,7 @@ func (s *site) forgeNewClients() {
 
 // watchDirectReplies returns a function that counts the SYN-ACKs which have reached the gateway since, but not from h1.
 func (s *site) watchDirectReplies() (count func() int) {
-	link, err := s.host(1).Netlink().LinkByName("eth0")
-	require.NoError(s.t, err)
+	link := s.host(1).Link(s.t, "eth0")
 	s.gateway.shell(fmt.Sprintf(`nft 'table inet direct { chain in { type filter hook prerouting priority filter
 		ether saddr != %v tcp sport 80 tcp flags syn counter; }; }'`, link.Attrs().HardwareAddr))
 	return func() (packets int) {
@@ -340,7 +337,7 @@ func sendStrayFragments(s *site) {
 		return strings.Fields(string(reply[:n]))[0]
 	}
 	s.awaitChoice("game")
-	for _, to := range h1.bothAddrs() {
+	for _, to := range h1.Addrs() {
 		for _, isReversed := range []bool{false, true} {
 			require.Equal(s.t, "other", ask(netip.AddrPortFrom(to, 500), isReversed))
 			await(s.t, "a peer replies", func() (string, bool) {
@@ -385,7 +382,7 @@ func sneakFragments(s *site) {
 	closed, err := h1.ListenPacket("udp", ":22")
 	require.NoError(s.t, err)
 	defer closed.Close()
-	frontends := h1.bothAddrs()
+	frontends := h1.Addrs()
 	if h1.config["interfaces"] != "" {
 		frontends = []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8:9::1")}
 	}
@@ -403,7 +400,7 @@ func sneakFragments(s *site) {
 		flows, _ := h1.carom("flows")
 		return flows, h1.config["interfaces"] != "" && strings.Contains(flows, "game")
 	})
-	for i, client := range []netip.Addr{s.client.Addr4(), s.client.Addr6()} {
+	for i, client := range s.client.Addrs() {
 		fragment := func(from, to, id uint16) [][]byte {
 			datagram := dprtest.UDP(netip.AddrPortFrom(client, from), netip.AddrPortFrom(frontends[i], to), dprtest.Options{ID: id, Payload: make([]byte, 100)})
 			return dprtest.Fragment(datagram, len(datagram)-20)

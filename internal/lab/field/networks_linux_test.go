@@ -132,7 +132,7 @@ func TestUpgradeWithTwoNetworks(t *testing.T) {
 					require.NotContains(s.t, h.mustCarom("check"), "when this one starts", "all state can be adopted")
 					s.restartRouter(h, unix.SIGTERM)
 					began := time.Now()
-					require.NoError(s.t, inParallel(len(s.held), func(i int) error { return s.held[i].resume() }))
+					require.NoError(s.t, lab.InParallel(len(s.held), func(i int) error { return s.held[i].resume() }))
 					s.t.Logf("all flows go on %v after %s is up", time.Since(began).Round(time.Millisecond), h.Name())
 				}
 			}

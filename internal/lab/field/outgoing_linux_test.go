@@ -31,7 +31,7 @@ var ownDatagrams = situation{
 		}
 
 		var questions, fragmented []question
-		for _, a := range []netip.Addr{s.client.Addr4(), s.client.Addr6()} {
+		for _, a := range s.client.Addrs() {
 			to := netip.AddrPortFrom(a, 53)
 			questions = append(questions, h1.askEcho(81, to, 100))
 			fragmented = append(fragmented, h1.askEcho(82, to, 3000))
@@ -115,7 +115,7 @@ func TestGuardAdmitsAnswers(t *testing.T) {
 	a.echoDatagrams(124)
 	b.echoDatagrams(123)
 	a.mustCarom("guard")
-	for _, upstream := range []netip.Addr{b.Addr4(), b.Addr6()} {
+	for _, upstream := range b.Addrs() {
 		_, err := a.askEcho(123, netip.AddrPortFrom(upstream, 123), 48)()
 		require.NoError(t, err)
 	}
@@ -126,7 +126,7 @@ func TestGuardAdmitsAnswers(t *testing.T) {
 
 // echoDatagrams sends the datagrams back that come to a port of the machine's own addresses.
 func (m machine) echoDatagrams(port uint16) {
-	for _, a := range []netip.Addr{m.Addr4(), m.Addr6()} {
+	for _, a := range m.Addrs() {
 		socket, err := m.ListenPacket("udp", netip.AddrPortFrom(a, port).String())
 		require.NoError(m.t, err)
 		m.t.Cleanup(func() { socket.Close() })

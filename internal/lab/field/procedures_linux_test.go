@@ -124,7 +124,7 @@ func (s *site) startAudience(dns ...*host) *audience {
 	ended := make(chan error, 1)
 	const atOnce = 5 // So an address rests for far longer than its binding lasts.
 	go func() {
-		ended <- inParallel(atOnce, func(first int) error {
+		ended <- lab.InParallel(atOnce, func(first int) error {
 			for client := first; ctx.Err() == nil; client += atOnce {
 				if err := c.playSession(client % clients); err != nil {
 					return err
@@ -294,7 +294,7 @@ func TestGuideChangingTheDatapath(t *testing.T) {
 func (h *host) startRelease(name string) (stop func()) {
 	ln, err := h.Listen("tcp", ":80")
 	require.NoError(h.t, err)
-	return h.accept(context.Background(), ln, func(c net.Conn) { serveConnection(name, c) })
+	return lab.ServeForTest(context.Background(), h.t, ln, func(c net.Conn) { serveConnection(name, c) })
 }
 
 func TestGuideRollingDeploy(t *testing.T) {

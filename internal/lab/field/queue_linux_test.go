@@ -27,7 +27,7 @@ var queuedBurst = limitedSituation("queued-burst", 3, 3, func(s *site) {
 	for family := range 2 {
 		b := s.newBurst()
 		for i, n := range []int{20, 2, 2} {
-			b.dial(s.hosts[i], s.hosts[i].bothAddrs()[family], n)
+			b.dial(s.hosts[i], s.hosts[i].Addrs()[family], n)
 		}
 		served := b.take(9)
 		s.awaitQueued("web", 15)
@@ -57,9 +57,9 @@ var queuedAtDrainedHost = limitedSituation("queued-at-drained-host", 2, 1, func(
 	h2.awaitLine("status", "h1 gets no new connections", "h2")
 	for family := range 2 {
 		b := s.newBurst()
-		b.dial(h2, h2.bothAddrs()[family], 1)
+		b.dial(h2, h2.Addrs()[family], 1)
 		first := b.take(1)[0]
-		b.dial(h1, h1.bothAddrs()[family], 1)
+		b.dial(h1, h1.Addrs()[family], 1)
 		await(s.t, "h2 says that a client is queued at h1", func() (string, bool) {
 			view, err := h2.fetchCluster()
 			require.NoError(s.t, err)

@@ -31,7 +31,7 @@ func newDeparture(t *testing.T, lines map[string]string, names ...string) *depar
 	t.Parallel()
 	e := &departure{site: newLAN(t, names...)}
 	e.others, e.leaver = e.hosts[:len(names)-1], e.hosts[len(names)-1]
-	e.addrs = e.leaver.bothAddrs()
+	e.addrs = e.leaver.Addrs()
 	for key, value := range lines {
 		e.configureAll(key, value)
 	}
@@ -135,7 +135,7 @@ func (e *departure) requireLeftAlone() {
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitRetired()
 	e.leaver, e.others = e.others[last], e.others[:last]
-	e.addrs = e.leaver.bothAddrs()
+	e.addrs = e.leaver.Addrs()
 	require.NoError(e.t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
 	for _, a := range retired {

@@ -2,7 +2,6 @@ package field
 
 import (
 	"bufio"
-	"context"
 	"io"
 	"net"
 	"net/netip"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -162,30 +162,7 @@ func (m machine) serve(name string, ln net.Listener, socket net.PacketConn) {
 	m.t.Cleanup(serving.Wait)
 	m.t.Cleanup(func() { socket.Close() })
 	serving.Go(func() { serveDatagrams(name, socket) })
-	m.accept(m.t.Context(), ln, func(c net.Conn) { serveConnection(name, c) })
-}
-
-// accept serves a listener's connections until the test ends or stop is called. It closes each one when serve returns,
-// when ctx is done, or at that end.
-func (m machine) accept(ctx context.Context, ln net.Listener, serve func(net.Conn)) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	var serving sync.WaitGroup
-	serving.Go(func() {
-		for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
-			serving.Go(func() {
-				defer c.Close()
-				defer context.AfterFunc(ctx, func() { c.Close() })()
-				serve(c)
-			})
-		}
-	})
-	stop = func() {
-		ln.Close()
-		cancel()
-		serving.Wait()
-	}
-	m.t.Cleanup(stop)
-	return stop
+	lab.ServeForTest(m.t.Context(), m.t, ln, func(c net.Conn) { serveConnection(name, c) })
 }
 
 func serveConnection(name string, c net.Conn) {

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -91,7 +92,7 @@ func outliveEntryHost(s *site, frontends ...netip.Addr) {
 
 // sessionsAt returns UDP sessions of both address families that are dialled at one host, and served by another.
 func (s *site) sessionsAt(entry, server *host) (found []question) {
-	for _, to := range []netip.Addr{entry.Addr4(), entry.Addr6()} {
+	for _, to := range entry.Addrs() {
 		await(s.t, server.Name()+" serves a session", func() (string, bool) {
 			ask := s.sessions([]visitor{{kind: kind{"udp", to}}}, 80)[0]
 			name, err := ask()
@@ -133,7 +134,7 @@ func failServingHost(s *site) {
 	successors := make([]string, len(sessions))
 	moved := make(chan error, 1)
 	go func() {
-		moved <- inParallel(len(sessions), func(i int) (err error) {
+		moved <- lab.InParallel(len(sessions), func(i int) (err error) {
 			for successors[i] = "h1"; successors[i] == "h1"; time.Sleep(50 * time.Millisecond) {
 				successors[i], err = sessions[i]()
 			}

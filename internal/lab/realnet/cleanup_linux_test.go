@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // When Run has returned, host and process are as they were before Open, and the
@@ -26,7 +28,7 @@ func TestNothingIsLeft(t *testing.T) {
 		held := kernelObjects(t)
 		for _, h := range hosts {
 			cfg := h.role("b").config()
-			cfg.Services[0].Addrs = []netip.Addr{h.Addr4(), h.Addr6()}
+			cfg.Services[0].Addrs = h.Addrs()
 			h.open(t, cfg)
 		}
 		w.await(t)
@@ -36,7 +38,7 @@ func TestNothingIsLeft(t *testing.T) {
 		for i, h := range hosts {
 			require.NotEqual(t, before[i], dump(t, h.Host))
 			h.stop()
-			requireSame(t, before[i], dump(t, h.Host), h.Name())
+			lab.RequireSame(t, before[i], dump(t, h.Host), h.Name())
 		}
 		require.Equal(t, held, kernelObjects(t))
 		local.download(t, mebibyte)

@@ -58,7 +58,7 @@ func TestKilledRouter(t *testing.T) {
 	again := servedBy(t, w.client, a.at(port), "b")
 	require.NoError(t, again.echo())
 	require.NoError(t, fresh.echo(), "what the host served meanwhile goes on")
-	requireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
+	lab.RequireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
 	w.requireAsNew(t, redirected, fresh, again)
 }
 
@@ -111,7 +111,7 @@ func TestStartAfterKill(t *testing.T) {
 	servedBy(t, w.client, a.at(port), "b").finish(t)
 	w.requireAsNew(t)
 	a.stop()
-	requireSame(t, before, dump(t, a.Host))
+	lab.RequireSame(t, before, dump(t, a.Host))
 }
 
 // While a router hangs, its host serves locally. When it resumes, it takes part again.

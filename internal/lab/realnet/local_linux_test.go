@@ -28,7 +28,7 @@ func TestLocalClientsDoNotCountAfterAReload(t *testing.T) {
 		const addedPort = 443
 		w := newWorld(t, false, "a")
 		a := w.hosts["a"]
-		both := []netip.Addr{a.Addr4(), a.Addr6()}
+		both := a.Addrs()
 		for _, p := range []uint16{port, addedPort} {
 			a.serveAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), p))
 		}

@@ -37,7 +37,7 @@ var (
 
 // services returns a host's services, which b serves.
 func (s site) services(h *host) []node.Service {
-	policy, both := dprtest.SendTo("b"), []netip.Addr{h.Addr4(), h.Addr6()}
+	policy, both := dprtest.SendTo("b"), h.Addrs()
 	return []node.Service{
 		{Name: s.name + " stream", Port: s.stream, Policy: policy},
 		{Name: s.name + " web", Port: s.web, Policy: policy, Addrs: both},
@@ -121,7 +121,7 @@ func (s site) requireServed(t *testing.T, client *lab.Host, a *host, size int64)
 // then a serves the connection itself. No connection may fail.
 func (s site) requireServedBy(t *testing.T, name string, client *lab.Host, a *host, size int64) {
 	t.Helper()
-	for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
+	for _, addr := range a.Addrs() {
 		for range polls(t, "HTTP is served by "+name) {
 			if get(t, client, netip.AddrPortFrom(addr, s.web)) == name {
 				break

@@ -92,7 +92,7 @@ func TestOpenRefuses(t *testing.T) {
 			for _, word := range c.words {
 				require.Contains(t, err.Error(), word)
 			}
-			requireSame(t, before, dump(t, a.Host))
+			lab.RequireSame(t, before, dump(t, a.Host))
 			require.NoDirExists(t, pinned.Pin)
 		})
 	}
@@ -128,7 +128,7 @@ func TestOpenWithoutCapabilities(t *testing.T) {
 				require.NoError(t, err)
 				require.NoError(t, child.Stop(unix.SIGTERM, limit))
 			}
-			requireSame(t, before, dump(t, a.Host))
+			lab.RequireSame(t, before, dump(t, a.Host))
 		})
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
-	"os"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -276,17 +275,6 @@ func (c *conn) info(t *testing.T) *unix.TCPInfo {
 }
 
 func (c *conn) local() netip.AddrPort { return c.LocalAddr().(*net.TCPAddr).AddrPort() }
-
-// readNetwork reads a file in the host's /proc/net.
-func readNetwork(t *testing.T, h *lab.Host, name string) string {
-	t.Helper()
-	var b []byte
-	require.NoError(t, h.Do(func() (err error) {
-		b, err = os.ReadFile("/proc/thread-self/net/" + name)
-		return err
-	}))
-	return string(b)
-}
 
 // A watched reader records how long it has stalled.
 type watched struct {

@@ -35,8 +35,7 @@ func TestTUNIsTamperedWith(t *testing.T) {
 				a.node = a.join(t, cfg) // It starts another router if one fails.
 				servedBy(t, w.client, a.at(port), "b")
 
-				tun, err := a.Netlink().LinkByName("carom0")
-				require.NoError(t, err)
+				tun := a.Link(t, "carom0")
 				require.NoError(t, tamper(a.Netlink(), tun))
 				require.NoError(t, mustDial(t, w.client, a.at(port)).echo())
 				require.NoError(t, servedBy(t, w.client, a.at(port), "b").echo())
