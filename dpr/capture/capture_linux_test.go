@@ -6,12 +6,9 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -27,6 +24,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/raw"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -47,27 +45,9 @@ type host struct {
 	stack      *capture.Device
 	tun        io.Closer
 	tunName    string
-	log        lockedLog
+	log        logtest.Log
 	dnsServers []net.PacketConn // one for each address
 	stalled    atomic.Bool      // the router holds on to the packets that it has read, and reads no more
-}
-
-// A lockedLog is a log that a test can read while it is written.
-type lockedLog struct {
-	mu   sync.Mutex
-	text strings.Builder
-}
-
-func (l *lockedLog) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.Write(b)
-}
-
-func (l *lockedLog) contains(words string) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Contains(l.text.String(), words)
 }
 
 // A world has a client, a host a that redirects all flows, and a host b that serves them.
@@ -99,24 +79,22 @@ func newWorldWith(t *testing.T, mode dpr.ForwardingMode, openSender func() (send
 	w.a = startHost(t, add("a", 1), mode, openSender)
 	w.b = startHost(t, add("b", 2), mode, openSender)
 	for _, self := range []*host{w.a, w.b} {
-		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host), Flags: lb.Draining}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
+		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: w.a.Addrs(), Flags: lb.Draining}, {ID: "b", Addr: w.b.Addr4(), Frontends: w.b.Addrs(), Weight: 1}}
 		hosts[self.Name()[0]-'a'].Flags |= lb.Local
 		for _, s := range self.services {
 			require.NoError(t, self.engine.Update(s.Name, &lb.Snapshot{Hosts: hosts}, time.Now()))
 		}
 	}
-	for _, frontend := range addrsOf(w.a.Host) {
+	for _, frontend := range w.a.Addrs() {
 		require.Eventually(t, func() bool { return w.ask("tcp", frontend, webPort, nil) == "b" }, limit, 50*time.Millisecond, "the routers begin")
 	}
 	return w
 }
 
-func addrsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
-
 func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode, openSender func() (sender, error)) *host {
 	h := &host{Host: at, services: []dpr.Service{
-		{Name: "web", Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
-		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
+		{Name: "web", Port: webPort, Addrs: at.Addrs(), Policy: policies.LeastConnections{}},
+		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: at.Addrs(), Policy: policies.LeastConnections{}},
 	}}
 	h.serve(t)
 	var err error
@@ -150,7 +128,7 @@ func (h *host) open() (*capture.Device, error) {
 		if err != nil {
 			return err
 		}
-		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services, Logger: slog.New(slog.NewTextHandler(&h.log, nil))}); err != nil {
+		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services, Logger: h.log.Logger()}); err != nil {
 			device.Close()
 			return err
 		}
@@ -177,21 +155,14 @@ func (d stalling) Read(pkts []dpr.Packet) (int, error) {
 
 // serve starts servers that respond with the host's name and all that they have got.
 func (h *host) serve(t *testing.T) {
-	for _, addr := range addrsOf(h.Host) {
+	for _, addr := range h.Addrs() {
 		for _, port := range []uint16{webPort, privatePort} {
 			ln, err := h.Listen("tcp", netip.AddrPortFrom(addr, port).String())
 			require.NoError(t, err)
-			t.Cleanup(func() { ln.Close() })
-			go func() {
-				for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
-					go func() {
-						defer c.Close()
-						c.SetDeadline(time.Now().Add(5 * limit))
-						defer context.AfterFunc(t.Context(), func() { c.Close() })()
-						io.Copy(c, io.MultiReader(bytes.NewBufferString(h.Name()), c))
-					}()
-				}
-			}()
+			lab.ServeForTest(t.Context(), t, ln, func(c net.Conn) {
+				c.SetDeadline(time.Now().Add(5 * limit))
+				io.Copy(c, io.MultiReader(bytes.NewBufferString(h.Name()), c))
+			})
 		}
 		for _, port := range []uint16{dnsPort, privatePort} {
 			c, err := h.ListenPacket("udp", netip.AddrPortFrom(addr, port).String())
@@ -200,12 +171,7 @@ func (h *host) serve(t *testing.T) {
 			if port == dnsPort {
 				h.dnsServers = append(h.dnsServers, c)
 			}
-			go func() {
-				b := append([]byte(h.Name()), make([]byte, 1<<16)...)
-				for n, from, err := c.ReadFrom(b[1:]); err == nil; n, from, err = c.ReadFrom(b[1:]) {
-					c.WriteTo(b[:1+n], from)
-				}
-			}()
+			go lab.ServeDatagrams(c, func(request []byte, _ net.Addr) []byte { return append([]byte(h.Name()), request...) })
 		}
 	}
 }
@@ -254,12 +220,12 @@ func TestEachModeCarriesStreamsAndFragments(t *testing.T) {
 		t.Run(mode.String(), func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, mode)
-			for _, addr := range append(addrsOf(w.a.Host), addrsOf(w.b.Host)...) {
+			for _, addr := range append(w.a.Addrs(), w.b.Addrs()...) {
 				w.requireHost(t, "b", "tcp", addr, webPort, 1<<20)
 				w.requireHost(t, "b", "udp", addr, dnsPort, 100)
 				w.requireHost(t, "b", "udp", addr, dnsPort, 4000)
 			}
-			for _, addr := range addrsOf(w.a.Host) {
+			for _, addr := range w.a.Addrs() {
 				w.requireHost(t, "a", "tcp", addr, privatePort, 100)
 				w.requireHost(t, "a", "udp", addr, privatePort, 4000)
 			}
@@ -271,15 +237,8 @@ func TestEachModeCarriesStreamsAndFragments(t *testing.T) {
 func TestAPeersAddressLeadsOnlyToServices(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
-	nicOf := func(h *lab.Host) *netlink.LinkAttrs {
-		link, err := h.Netlink().LinkByName("eth0")
-		require.NoError(t, err)
-		return link.Attrs()
-	}
-	for _, addr := range addrsOf(w.a.Host) {
-		require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
-			LinkIndex: nicOf(w.client).Index, IP: net.IP(addr.AsSlice()), HardwareAddr: nicOf(w.b.Host).HardwareAddr, State: netlink.NUD_PERMANENT,
-		}))
+	for _, addr := range w.a.Addrs() {
+		w.client.SetNeighbour(t, addr, w.b.Host, netlink.NUD_PERMANENT)
 		w.requireHost(t, "b", "tcp", addr, webPort, 100)
 		w.requireHost(t, "b", "udp", addr, dnsPort, 4000)
 		require.Empty(t, w.ask("tcp", addr, privatePort, nil))
@@ -291,7 +250,7 @@ func TestAHungRouterFailsOpen(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
 	w.a.stalled.Store(true)
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		w.requireHost(t, "a", "tcp", addr, webPort, 100)
 		w.requireHost(t, "a", "udp", addr, dnsPort, 4000)
 	}
@@ -301,8 +260,7 @@ func TestATUNThatIsSetDownComesUpAgain(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
 	redirected := w.dialAll(t, w.a, "b")
-	link, err := w.a.Netlink().LinkByName(w.a.tunName)
-	require.NoError(t, err)
+	link := w.a.Link(t, w.a.tunName)
 	require.NoError(t, w.a.Netlink().LinkSetDown(link))
 	w.resume(t, w.a)
 	requireSameHosts(t, redirected)

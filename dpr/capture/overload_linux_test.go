@@ -2,17 +2,18 @@ package capture_test
 
 import (
 	"context"
-	"errors"
 	"net"
 	"net/netip"
+	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
@@ -34,17 +35,17 @@ func (h *host) overload(t *testing.T, except ...string) (end func()) {
 
 func (h *host) awaitLog(t *testing.T, words string) {
 	t.Helper()
-	require.Eventually(t, func() bool { return h.log.contains(words) }, limit, 10*time.Millisecond, words)
+	require.Eventually(t, func() bool { return strings.Contains(h.log.String(), words) }, limit, 10*time.Millisecond, words)
 }
 
 func TestAnOverloadedHostServesItsNewClients(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
 	sessions := w.dialAll(t, w.a, "b")
-	require.False(t, w.a.log.contains("router-behind"))
+	require.NotContains(t, w.a.log.String(), "router-behind")
 
 	end := w.a.overload(t)
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		for _, network := range []string{"tcp", "udp"} {
 			s := w.dial(t, network, addr, 1)
 			require.Equal(t, "a", s.host, s)
@@ -69,7 +70,7 @@ func TestAnOverloadedHostStillRedirectsTheServicesThatNeedIt(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, dpr.L2)
 			w.a.overload(t, service)
-			for _, addr := range addrsOf(w.a.Host) {
+			for _, addr := range w.a.Addrs() {
 				for network, host := range want {
 					s := w.dial(t, network, addr, 1)
 					require.Equal(t, host, s.host, s)
@@ -85,9 +86,9 @@ func TestANewFlowCollidesWithATranslatedOneInAnOverload(t *testing.T) {
 	w := newWorld(t, dpr.L2)
 	const clientPort = 20000
 	dialFromOnePort := func(entry *host) (all []*session) {
-		for _, addr := range addrsOf(entry.Host) {
+		for _, addr := range entry.Addrs() {
 			for network, port := range map[string]uint16{"tcp": webPort, "udp": dnsPort} {
-				dialer := net.Dialer{Timeout: limit, Control: reuseAddr, LocalAddr: &net.UDPAddr{Port: clientPort}}
+				dialer := net.Dialer{Timeout: limit, Control: lab.EnableOption(unix.SOL_SOCKET, unix.SO_REUSEADDR), LocalAddr: &net.UDPAddr{Port: clientPort}}
 				if network == "tcp" {
 					dialer.LocalAddr = &net.TCPAddr{Port: clientPort}
 				}
@@ -113,9 +114,4 @@ func TestANewFlowCollidesWithATranslatedOneInAnOverload(t *testing.T) {
 	w.b.awaitLog(t, "router-keeps-up")
 	requireSameHosts(t, translated)
 	requireSameHosts(t, colliding)
-}
-
-func reuseAddr(_, _ string, c syscall.RawConn) (err error) {
-	controlErr := c.Control(func(fd uintptr) { err = syscall.SetsockoptInt(int(fd), syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1) })
-	return errors.Join(controlErr, err)
 }

@@ -51,7 +51,7 @@ func TestTheGuidesOwnSender(t *testing.T) {
 		v6, err6 := open(unix.AF_INET6)
 		return dpr.FromReadWriter(ownSockets{v4, v6}), errors.Join(err4, err6)
 	})
-	for _, addr := range append(addrsOf(w.a.Host), addrsOf(w.b.Host)...) {
+	for _, addr := range append(w.a.Addrs(), w.b.Addrs()...) {
 		w.requireHost(t, "b", "tcp", addr, webPort, 1<<20)
 		w.requireHost(t, "b", "udp", addr, dnsPort, 100)
 		w.requireHost(t, "b", "udp", addr, dnsPort, 4000)

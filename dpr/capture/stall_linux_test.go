@@ -47,7 +47,7 @@ func (w *world) dial(t *testing.T, network string, addr netip.Addr, length int) 
 // dialAll opens a connection, a flow of short datagrams and one of fragments, in both families.
 func (w *world) dialAll(t *testing.T, entry *host, wantHost string) (all []*session) {
 	t.Helper()
-	for _, addr := range addrsOf(entry.Host) {
+	for _, addr := range entry.Addrs() {
 		all = append(all, w.dial(t, "tcp", addr, 1), w.dial(t, "udp", addr, 1), w.dial(t, "udp", addr, 4000))
 	}
 	for _, s := range all {
@@ -108,7 +108,7 @@ func (w *world) stall(t *testing.T, h *host) *session {
 func (w *world) resume(t *testing.T, h *host) {
 	t.Helper()
 	h.stalled.Store(false)
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		require.Eventually(t, func() bool { return w.ask("tcp", addr, webPort, nil) == "b" }, limit, 50*time.Millisecond)
 	}
 }
@@ -157,7 +157,7 @@ func TestAStalledHostsServersMayGoOnSending(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
 	var connections []*session
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		s := w.dial(t, "tcp", addr, 1)
 		s.request = make([]byte, 1<<20)
 		connections = append(connections, s)
@@ -180,8 +180,8 @@ func TestAStalledHostsServersMayGoOnSending(t *testing.T) {
 func TestAStalledHostsDatagramsWaitForTheirTranslation(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
-	for i, frontend := range addrsOf(w.a.Host) {
-		client, err := w.client.ListenPacket("udp", netip.AddrPortFrom(addrsOf(w.client)[i], 0).String())
+	for i, frontend := range w.a.Addrs() {
+		client, err := w.client.ListenPacket("udp", netip.AddrPortFrom(w.client.Addrs()[i], 0).String())
 		require.NoError(t, err)
 		defer client.Close()
 		awaitDatagram := func(patience time.Duration) (from net.Addr, err error) {
@@ -215,7 +215,7 @@ func TestAResetThatOutlastsAStallBreaksNothing(t *testing.T) {
 	begunInStall := w.stall(t, w.a)
 	w.resume(t, w.a)
 	require.True(t, w.passesReset(t, begunInStall), "the kernel serves it, though the engine has redirected its first SYN")
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		redirected := w.dial(t, "tcp", addr, 1)
 		require.Equal(t, "b", redirected.host)
 		require.False(t, w.passesReset(t, redirected), redirected)
@@ -258,10 +258,10 @@ func TestAStalledHostRefusesSYNs(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
 	const closedPort = webPort + 1
-	services := append(w.a.services, dpr.Service{Name: "down", Proto: dpr.TCP, Port: closedPort, Addrs: addrsOf(w.a.Host)})
+	services := append(w.a.services, dpr.Service{Name: "down", Proto: dpr.TCP, Port: closedPort, Addrs: w.a.Addrs()})
 	require.NoError(t, w.a.stack.SetServices(services))
 	w.stall(t, w.a)
-	for _, addr := range addrsOf(w.a.Host) {
+	for _, addr := range w.a.Addrs() {
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
 		defer cancel()
 		_, err := w.client.DialContext(ctx, "tcp", netip.AddrPortFrom(addr, closedPort).String())

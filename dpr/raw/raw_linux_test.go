@@ -59,12 +59,10 @@ func newWorld(t *testing.T) *world {
 	}
 	w := &world{t: t, a: add("a", "1"), b: add("b", "2"), c: add("c", "3")}
 	w.out, w.atB = w.open(w.a), w.receiver(w.b)
-	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}}))
+	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: w.b.Addrs()}}))
 	w.awaitResolved()
 	return w
 }
-
-func addrs(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
 
 func (w *world) open(h *lab.Host) (s *Socket) {
 	w.t.Helper()
@@ -85,7 +83,7 @@ func (w *world) receiver(h *lab.Host) *tap {
 		fd, err = openSocket(unix.AF_PACKET, int(mmsg.NetOrder(unix.ETH_P_ALL)))
 		return err
 	}))
-	t := &tap{os.NewFile(uintptr(fd), string(w.eth0(h).HardwareAddr))}
+	t := &tap{os.NewFile(uintptr(fd), string(h.Link(w.t, "eth0").Attrs().HardwareAddr))}
 	require.NoError(w.t, t.SetDeadline(time.Now().Add(limit)))
 	w.t.Cleanup(func() { t.Close() })
 	return t
@@ -124,12 +122,6 @@ func (w *world) awaitResolved() {
 // expire does what time would.
 func (w *world) expire() { w.out.routes.expires = time.Time{} }
 
-func (w *world) eth0(h *lab.Host) *netlink.LinkAttrs {
-	link, err := h.Netlink().LinkByName("eth0")
-	require.NoError(w.t, err)
-	return link.Attrs()
-}
-
 // neighbour returns a's entry.
 func (w *world) neighbour(a netip.Addr) netlink.Neigh {
 	all, err := w.a.Netlink().NeighList(0, netlink.FAMILY_ALL)
@@ -138,12 +130,6 @@ func (w *world) neighbour(a netip.Addr) netlink.Neigh {
 		return all[i]
 	}
 	return netlink.Neigh{}
-}
-
-func (w *world) setNeighbour(a netip.Addr, at *lab.Host, state int) {
-	require.NoError(w.t, w.a.Netlink().NeighSet(&netlink.Neigh{
-		LinkIndex: w.eth0(w.a).Index, IP: a.AsSlice(), HardwareAddr: w.eth0(at).HardwareAddr, State: state,
-	}))
 }
 
 func (w *world) write(pkts ...dpr.Packet) {
@@ -200,7 +186,7 @@ func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen
 
 func TestPacketsGoWholeToAPeer(t *testing.T) {
 	w := newWorld(t)
-	for _, own := range [][]netip.Addr{addrs(w.b), {remote[0], w.b.Addr6()}, {w.b.Addr4()}} {
+	for _, own := range [][]netip.Addr{w.b.Addrs(), {remote[0], w.b.Addr6()}, {w.b.Addr4()}} {
 		require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: own}}))
 		require.Equal(t, 1500, w.out.LinkMTU(peerB))
 		var sent []dpr.Packet
@@ -217,22 +203,22 @@ func TestPacketsGoWholeToAPeer(t *testing.T) {
 
 func TestPaddingIsSent(t *testing.T) {
 	w := newWorld(t)
-	before := w.eth0(w.b).Statistics.RxBytes
+	before := w.b.Link(w.t, "eth0").Attrs().Statistics.RxBytes
 	w.write(toPeer(padded(udp(foreign[0], remote[0], 1), 1500)))
 	w.requireRead(w.atB, udp(foreign[0], remote[0], 1))
-	require.GreaterOrEqual(t, w.eth0(w.b).Statistics.RxBytes-before, uint64(1500))
+	require.GreaterOrEqual(t, w.b.Link(w.t, "eth0").Attrs().Statistics.RxBytes-before, uint64(1500))
 }
 
 // A packet for an unresolved neighbour takes a raw IP socket, which must not believe what ICMP says about the path.
 func TestForgedErrorsLowerNoMTU(t *testing.T) {
 	w := newWorld(t)
-	for i, dst := range addrs(w.c) {
+	for i, dst := range w.c.Addrs() {
 		conn, err := w.c.ListenPacket("udp", netip.AddrPortFrom(dst, 2000).String())
 		require.NoError(t, err)
 		defer conn.Close()
 		require.NoError(t, conn.SetDeadline(time.Now().Add(limit)))
-		echoReply := dprtest.ICMP(addrs(w.a)[i], dst, []uint8{0, 129}[i], 0, 0, dprtest.Options{})
-		require.NoError(t, w.b.Send(dprtest.TooBig(addrs(w.b)[i], echoReply, 1280, dprtest.ShortQuote)))
+		echoReply := dprtest.ICMP(w.a.Addrs()[i], dst, []uint8{0, 129}[i], 0, 0, dprtest.Options{})
+		require.NoError(t, w.b.Send(dprtest.TooBig(w.b.Addrs()[i], echoReply, 1280, dprtest.ShortQuote)))
 		require.Eventually(t, func() bool {
 			routes, _ := w.a.Netlink().RouteGet(dst.AsSlice())
 			return len(routes) > 0 && routes[0].MTU == 1280
@@ -254,7 +240,7 @@ func TestPacketsReachSockets(t *testing.T) {
 	require.NoError(t, w.a.SetSysctl("net.ipv4.neigh.eth0.retrans_time_ms", "100"))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.neigh.eth0.mcast_solicit", "200"))
 	for _, h := range []*lab.Host{w.c, w.a} {
-		for i, dst := range addrs(h) {
+		for i, dst := range h.Addrs() {
 			conn, err := h.ListenPacket("udp", netip.AddrPortFrom(dst, 2000).String())
 			require.NoError(t, err)
 			defer conn.Close()
@@ -275,11 +261,11 @@ func TestPacketsReachSockets(t *testing.T) {
 func TestRoutesFollowMarkAndSource(t *testing.T) {
 	w := newWorld(t)
 	atC := w.receiver(w.c)
-	for i, own := range addrs(w.a) {
+	for i, own := range w.a.Addrs() {
 		require.NoError(t, w.out.SetPeers([]dpr.Peer{{Counterparts: []dpr.Counterpart{{Frontend: foreign[i], Local: own}}}}))
-		require.NoError(t, w.a.AddRoute(hostPrefix(remote[i]), addrs(w.b)[i]))
+		require.NoError(t, w.a.AddRoute(hostPrefix(remote[i]), w.b.Addrs()[i]))
 		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{
-			Table: 9, Dst: netlink.NewIPNet(remote[i].AsSlice()), Gw: addrs(w.c)[i].AsSlice(),
+			Table: 9, Dst: netlink.NewIPNet(remote[i].AsSlice()), Gw: w.c.Addrs()[i].AsSlice(),
 		}))
 		rule := netlink.NewRule()
 		rule.Table, rule.Mark, rule.Src = 9, Mark, netlink.NewIPNet(own.AsSlice())
@@ -297,13 +283,13 @@ func TestNeighboursAreFollowedAndKeptFresh(t *testing.T) {
 	w.write(p)
 	w.requireRead(w.atB, p)
 
-	w.setNeighbour(w.b.Addr4(), w.c, unix.NUD_STALE) // as after a gratuitous ARP
+	w.a.SetNeighbour(t, w.b.Addr4(), w.c, unix.NUD_STALE) // as after a gratuitous ARP
 	time.Sleep(cacheTTL + time.Millisecond)
 	w.write(p)
 	w.requireRead(atC, p)
 	require.NotEqual(t, unix.NUD_STALE, w.neighbour(w.b.Addr4()).State, "the kernel verifies it")
 
-	w.setNeighbour(w.b.Addr4(), w.b, unix.NUD_PERMANENT)
+	w.a.SetNeighbour(t, w.b.Addr4(), w.b, unix.NUD_PERMANENT)
 	w.expire()
 	w.write(p)
 	w.requireRead(w.atB, p)
@@ -311,34 +297,20 @@ func TestNeighboursAreFollowedAndKeptFresh(t *testing.T) {
 	require.Zero(t, w.out.count.routed.Load())
 }
 
-// without runs f on host a without a capability.
-func (w *world) without(capability int, f func()) {
-	require.NoError(w.t, w.a.Do(func() error {
-		header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-		var all [2]unix.CapUserData
-		if err := unix.Capget(&header, &all[0]); err != nil {
-			return err
-		}
-		fewer := all
-		fewer[0].Effective &^= 1 << capability
-		if err := unix.Capset(&header, &fewer[0]); err != nil {
-			return err
-		}
-		f()
-		return unix.Capset(&header, &all[0])
-	}))
-}
-
 func TestCapabilities(t *testing.T) {
 	w := newWorld(t)
-	var err error
-	w.without(unix.CAP_NET_RAW, func() { _, err = Open() })
+	err := w.a.DoWithCapabilities(^uint64(1<<unix.CAP_NET_RAW), func() error {
+		_, err := Open()
+		return err
+	})
 	require.ErrorContains(t, err, "CAP_NET_RAW")
 
-	w.setNeighbour(w.b.Addr4(), w.b, unix.NUD_STALE)
+	w.a.SetNeighbour(t, w.b.Addr4(), w.b, unix.NUD_STALE)
 	p := toPeer(udp(foreign[0], remote[0], 1))
-	w.without(unix.CAP_NET_ADMIN, func() { _, err = w.out.Write([]dpr.Packet{p}) })
-	require.NoError(t, err)
+	require.NoError(t, w.a.DoWithCapabilities(^uint64(1<<unix.CAP_NET_ADMIN), func() error {
+		_, err := w.out.Write([]dpr.Packet{p})
+		return err
+	}))
 	w.requireRead(w.atB, p)
 	require.NotEqual(t, unix.NUD_STALE, w.neighbour(w.b.Addr4()).State)
 	require.EqualValues(t, 1, w.out.count.routed.Load())
@@ -354,8 +326,7 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 	}))
 	defer dev.Close()
 	defer time.AfterFunc(limit, func() { dev.Close() }).Stop()
-	link, err := w.a.Netlink().LinkByName(dev.Name)
-	require.NoError(t, err)
+	link := w.a.Link(t, dev.Name)
 	require.NoError(t, w.a.Netlink().LinkSetUp(link))
 	for i, dst := range remote {
 		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: netlink.NewIPNet(dst.AsSlice())}))
@@ -383,7 +354,7 @@ func TestSegmentsAreCutToTheMTU(t *testing.T) {
 func TestDropsByReason(t *testing.T) {
 	w := newWorld(t)
 	silent := addr("10.1.0.99")
-	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: remote}}))
+	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: w.b.Addrs()}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: remote}}))
 	to := func(id dpr.PeerID, p dpr.Packet) dpr.Packet {
 		p.Verdict, p.Peer = dpr.ToPeer, id
 		return p

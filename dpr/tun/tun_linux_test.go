@@ -156,11 +156,7 @@ func echo(t *testing.T, name, far string) {
 	for k := range payload {
 		payload[k] = byte(k)
 	}
-	raw, err := conn.SyscallConn()
-	require.NoError(t, err)
-	require.NoError(t, raw.Control(func(fd uintptr) {
-		require.NoError(t, unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, 1200))
-	}))
+	require.NoError(t, lab.SetOption(conn, unix.SOL_UDP, unix.UDP_SEGMENT, 1200))
 	_, err = conn.Write(payload)
 	require.NoError(t, err)
 	buf := make([]byte, 2000)

@@ -64,7 +64,7 @@ func TestThreeHosts(t *testing.T) {
 				return h
 			}
 			client, a := add("client", 101), add("a", 1)
-			frontends := frontendsOf(a)
+			frontends := a.Addrs()
 			routers := []*lab.Process{start(t, a), start(t, add("b", 2)), start(t, add("c", 3)), startRouter(t, add("d", 4))}
 
 			var local []*connection
@@ -100,7 +100,7 @@ func TestThreeHosts(t *testing.T) {
 func TestEntryHostsFirewallApplies(t *testing.T) {
 	l, client, a := newLab(t)
 	stranger := addHost(t, l, "stranger", 102)
-	runNFT(t, a, "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
+	a.Nft(t, "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
 	start(t, a)
 	start(t, addHost(t, l, "b", 2))
 
@@ -275,16 +275,13 @@ func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
 
 	const why = `peer "10.0.1.3" gets no connections`
 	require.Eventually(t, func() bool { return strings.Contains(router.Output(), why) }, waitLimit, 100*time.Millisecond)
-	for _, frontend := range frontendsOf(a) {
+	for _, frontend := range a.Addrs() {
 		deadline := time.Now().Add(waitLimit)
 		for servedByB := 0; servedByB < 10; { // the idle host would be the first choice
 			require.True(t, time.Now().Before(deadline), "b serves too little")
 			c := dial(t, client, frontend)
 			require.NotEqual(t, "far", c.host)
-			socket, err := c.Conn.(*net.TCPConn).SyscallConn()
-			require.NoError(t, err)
-			var info *unix.TCPInfo
-			require.NoError(t, socket.Control(func(fd uintptr) { info, err = unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO) }))
+			info, err := lab.TCPInfo(c.Conn)
 			require.NoError(t, err)
 			require.Zero(t, info.Total_retrans, "SYNs retransmitted until %s served", c.host)
 			if c.host == "b" {

@@ -5,7 +5,6 @@ import (
 	"flag"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -76,18 +75,10 @@ func (w world) runProxy(h *lab.Host) *Proxy {
 	return s
 }
 
-func (w world) link(h *lab.Host) netlink.Link {
-	link, err := h.Netlink().LinkByName("eth0")
-	require.NoError(w, err)
-	return link
-}
-
-func (w world) mac(h *lab.Host) net.HardwareAddr { return w.link(h).Attrs().HardwareAddr }
-
 // awaitNeighbour waits until the client's kernel has the host's MAC address for the
 // address.
 func (w world) awaitNeighbour(a netip.Addr, at *lab.Host) {
-	index, mac := w.link(w.client).Attrs().Index, w.mac(at).String()
+	index, mac := w.client.Link(w, "eth0").Attrs().Index, at.MAC(w).String()
 	require.Eventually(w, func() bool {
 		list, err := w.client.Netlink().NeighList(index, netlink.FAMILY_ALL)
 		return err == nil && slices.ContainsFunc(list, func(n netlink.Neigh) bool {
@@ -152,24 +143,7 @@ func (w world) awaitAnnounced(s *Proxy, a netip.Addr) {
 // addAddr gives a host an address, which its kernel does not announce.
 func (w world) addAddr(h *lab.Host, a netip.Addr) {
 	net := &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen()-8, a.BitLen())}
-	require.NoError(w, h.Netlink().AddrAdd(w.link(h), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
-}
-
-// setNeighbour gives the client a neighbour entry that leads an address to a host.
-func (w world) setNeighbour(a netip.Addr, at *lab.Host) {
-	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
-		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
-	}))
-}
-
-// readProc returns a file of a host's /proc/net.
-func (w world) readProc(h *lab.Host, name string) string {
-	var text []byte
-	require.NoError(w, h.Do(func() (err error) {
-		text, err = os.ReadFile("/proc/thread-self/net/" + name)
-		return err
-	}))
-	return string(text)
+	require.NoError(w, h.Netlink().AddrAdd(h.Link(w, "eth0"), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
 }
 
 // inBothFamilies runs a test with an address that nobody has.
@@ -184,7 +158,7 @@ func inBothFamilies(t *testing.T, test func(w world, a netip.Addr)) {
 func TestTakeover(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s, back := w.runProxy(w.standby), w.runProxy(w.owner)
-		w.setNeighbour(a, w.owner)
+		w.client.SetNeighbour(w, a, w.owner, netlink.NUD_STALE)
 		require.NoError(w, s.SetProxied([]netip.Addr{a}))
 		w.awaitNeighbour(a, w.standby)
 		tap := w.tap(w.standby, unix.ETH_P_ALL)
@@ -204,7 +178,7 @@ func TestSilentOwnerIsFound(t *testing.T) {
 		s := w.runProxy(w.standby)
 		w.setProxied(s, a)
 		w.awaitAnnounced(s, a)
-		w.setNeighbour(a, w.standby)
+		w.client.SetNeighbour(w, a, w.standby, netlink.NUD_STALE)
 		w.addAddr(w.owner, a)
 		w.awaitNeighbour(a, w.owner)
 		require.True(w, s.HasYielded(a))
@@ -276,13 +250,13 @@ func TestResolve(t *testing.T) {
 			require.ErrorContains(t, err, "eth0: no reply for "+a.String())
 		}
 	}
-	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
-		require.Equal(t, w.mac(w.owner).String(), find(a))
+	for _, a := range w.owner.Addrs() {
+		require.Equal(t, w.owner.MAC(w).String(), find(a))
 	}
 	none(free...)
 	require.NoError(t, s.SetProxied(free))
 	for _, a := range free {
-		require.Equal(t, w.mac(w.standby).String(), find(a))
+		require.Equal(t, w.standby.MAC(w).String(), find(a))
 	}
 	require.NoError(t, s.SetProxied(free[:2])) // the second and the third have the same group
 	none(free[2])
@@ -295,7 +269,7 @@ func TestResolve(t *testing.T) {
 // order, so a wrong reply would arrive before the expected one.
 func TestWhatGetsNoReply(t *testing.T) {
 	w := newWorld(t)
-	require.NoError(t, w.standby.Netlink().SetPromiscOn(w.link(w.standby)))
+	require.NoError(t, w.standby.Netlink().SetPromiscOn(w.standby.Link(w, "eth0")))
 	other := net.HardwareAddr{2, 0, 0, 0, 0, 99}
 	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
 	a4, a6 := netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::77")
@@ -338,10 +312,10 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	a := netip.MustParseAddr("fd01::77")
 	s := w.runProxy(w.standby)
 	w.setProxied(s, a)
-	w.setNeighbour(a, w.standby)
+	w.client.SetNeighbour(w, a, w.standby, netlink.NUD_STALE)
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.accept_dad", "1"))
 	require.NoError(t, w.owner.SetSysctl("net.ipv6.conf.eth0.router_solicitation_delay", "0")) // start at once
-	link := w.link(w.owner)
+	link := w.owner.Link(w, "eth0")
 	require.NoError(t, w.owner.Netlink().AddrAdd(link, &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(64, 128)}}))
 	flags := 0
 	require.Eventually(t, func() bool {
@@ -369,10 +343,10 @@ func TestReachabilityIsConfirmed(t *testing.T) {
 	resolver.mu.Lock()
 	resolver.waiters[reply] = a
 	resolver.mu.Unlock()
-	require.NoError(t, resolver.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a}, w.client.Addr6(), a, w.mac(w.standby)))
+	require.NoError(t, resolver.sendNDP(&ndp.NeighborSolicitation{TargetAddress: a}, w.client.Addr6(), a, w.standby.MAC(w)))
 	select {
 	case mac := <-reply:
-		require.Equal(t, w.mac(w.standby), mac)
+		require.Equal(t, w.standby.MAC(w), mac)
 	case <-time.After(limit):
 		t.Fatal("no reply")
 	}
@@ -387,14 +361,14 @@ func TestOneFamily(t *testing.T) {
 	s := w.runProxy(h)
 	mac, err := s.Resolve(t.Context(), w.owner.Addr4())
 	require.NoError(t, err)
-	require.Equal(t, w.mac(w.owner), mac)
+	require.Equal(t, w.owner.MAC(w), mac)
 	_, err = s.Resolve(t.Context(), w.owner.Addr6())
 	require.ErrorContains(t, err, "no IPv6 address")
 	a := netip.MustParseAddr("10.1.0.77")
 	require.NoError(t, s.SetProxied([]netip.Addr{a}))
 	mac, err = w.runProxy(w.client).Resolve(t.Context(), a)
 	require.NoError(t, err)
-	require.Equal(t, w.mac(h), mac)
+	require.Equal(t, h.MAC(w), mac)
 }
 
 func TestErrors(t *testing.T) {
@@ -409,7 +383,7 @@ func TestErrors(t *testing.T) {
 	require.ErrorContains(t, err, "proxy 224.0.0.1: it must be a unicast address")
 	mac, err := w.runProxy(w.client).Resolve(t.Context(), good)
 	require.NoError(t, err)
-	require.Equal(t, w.mac(w.standby), mac)
+	require.Equal(t, w.standby.MAC(w), mac)
 }
 
 // The groups of proxied addresses are joined only while they are needed, and Run ends with the interface.
@@ -419,7 +393,7 @@ func TestGroups(t *testing.T) {
 	ended := make(chan error)
 	go func() { ended <- s.Run(context.Background()) }()
 	joined := func() bool {
-		return strings.Contains(w.readProc(w.standby, "igmp6"), "ff0200000000000000000001ffab0077")
+		return strings.Contains(w.standby.ReadProcNet(w, "igmp6"), "ff0200000000000000000001ffab0077")
 	}
 	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
 	w.setProxied(s, a, b)
@@ -435,7 +409,7 @@ func TestGroups(t *testing.T) {
 	w.addAddr(w.owner, b)
 	w.setProxied(s)
 	require.Eventually(t, func() bool { return !joined() }, limit, 10*time.Millisecond)
-	require.NoError(t, w.standby.Netlink().LinkSetDown(w.link(w.standby)))
+	require.NoError(t, w.standby.Netlink().LinkSetDown(w.standby.Link(w, "eth0")))
 	require.ErrorIs(t, <-ended, unix.ENETDOWN)
 }
 
@@ -443,7 +417,7 @@ func TestGroups(t *testing.T) {
 func TestTapsOnlyWhileNeeded(t *testing.T) {
 	w := newWorld(t)
 	s := w.runProxy(w.standby)
-	taps := func() bool { return strings.Contains(w.readProc(w.standby, "packet"), " 0003 ") } // ETH_P_ALL
+	taps := func() bool { return strings.Contains(w.standby.ReadProcNet(w, "packet"), " 0003 ") } // ETH_P_ALL
 	w.setProxied(s, netip.MustParseAddr("10.1.0.9"))
 	require.False(t, taps())
 	w.setProxied(s, netip.MustParseAddr("fd01::9"))
@@ -456,7 +430,7 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	_, err := s.Resolve(ctx, w.owner.Addr6())
 	require.NoError(t, err)
 	require.False(t, taps())
-	require.Contains(t, w.readProc(w.standby, "raw6"), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
+	require.Contains(t, w.standby.ReadProcNet(w, "raw6"), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }
 
 // Neighbours return to an owner that does not announce itself.
@@ -465,11 +439,11 @@ func TestOwnerIsAnnouncedAfterTheEnd(t *testing.T) {
 		s := w.runProxy(w.standby)
 		w.setProxied(s, a)
 		w.awaitAnnounced(s, a)
-		w.setNeighbour(a, w.standby)
+		w.client.SetNeighbour(w, a, w.standby, netlink.NUD_STALE)
 		w.addAddr(w.owner, a)
 		w.setProxied(s)
 		w.awaitNeighbour(a, w.owner)
-		w.setNeighbour(a, w.standby)
+		w.client.SetNeighbour(w, a, w.standby, netlink.NUD_STALE)
 		s.AnnounceOwners([]netip.Addr{a})
 		w.awaitNeighbour(a, w.owner)
 	})
@@ -496,7 +470,7 @@ func TestWhereSolicitationsComeFrom(t *testing.T) {
 		a, err := netlink.ParseAddr(step.add)
 		require.NoError(t, err)
 		a.Flags = step.flags
-		require.NoError(t, h.Netlink().AddrAdd(w.link(h), a))
+		require.NoError(t, h.Netlink().AddrAdd(h.Link(w, "eth0"), a))
 		require.Eventually(t, func() bool {
 			from, _ := s.sourceAddr(netip.MustParseAddr("fd01::9"))
 			return from.String() == step.want

@@ -7,7 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -28,27 +27,26 @@ func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHo
 	return &bareHost{Host: h}
 }
 
+// ips is spectest.Addrs, whose package imports this one.
+func ips(texts ...string) (addrs []netip.Addr) {
+	for _, s := range texts {
+		addrs = append(addrs, netip.MustParseAddr(s))
+	}
+	return addrs
+}
+
 // inject runs f on the host, with a system call that fails.
 func (h *bareHost) inject(in lab.Injection, f func() error) error {
 	return in.Do(func() error { return h.Do(f) })
 }
 
 func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
-	nic, err := h.Netlink().LinkByName(name)
-	require.NoError(t, err)
-	return nic
+	return h.Link(t, name)
 }
 
 func (h *bareHost) route(t *testing.T, to, via string) {
 	dst, _ := netlink.ParseIPNet(to)
 	require.NoError(t, h.Netlink().RouteReplace(&netlink.Route{LinkIndex: h.nic(t, "eth0").Attrs().Index, Dst: dst, Gw: net.ParseIP(via)}))
-}
-
-func ips(texts ...string) (addrs []netip.Addr) {
-	for _, text := range texts {
-		addrs = append(addrs, netip.MustParseAddr(text))
-	}
-	return addrs
 }
 
 // open opens the host's network until the test ends. The first of the frontends is the node address.
@@ -68,16 +66,4 @@ func (h *bareHost) runProxies(t *testing.T, addrs ...string) *Host {
 	go func() { ended <- l.RunProxies(t.Context()) }()
 	t.Cleanup(func() { require.NoError(t, <-ended) })
 	return l
-}
-
-// dropCapabilities takes all privileges from this thread, which must be locked.
-func dropCapabilities(t *testing.T) (restore func()) {
-	t.Helper()
-	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
-	var all [2]unix.CapUserData
-	require.NoError(t, unix.Capget(&header, &all[0]))
-	noMatch := all
-	noMatch[0].Effective, noMatch[1].Effective = 0, 0
-	require.NoError(t, unix.Capset(&header, &noMatch[0]))
-	return func() { require.NoError(t, unix.Capset(&header, &all[0])) }
 }

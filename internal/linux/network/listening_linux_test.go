@@ -10,19 +10,16 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestListenersInWideRanges(t *testing.T) {
 	l := lab.NewForTest(t)
-	skip.Without(t, "nft")
 	h := addBareHost(t, l, "h", "192.0.2.1/24", "192.0.2.2/24", "2001:db8::1/64")
-	_, err := h.Run(exec.Command("nft", `table inet t { chain c { type nat hook prerouting priority dstnat
+	h.Nft(t, `table inet t { chain c { type nat hook prerouting priority dstnat
 		tcp dport 15000 redirect to :45000
 		tcp dport 20000-30000 redirect to :8080
 		tcp dport 35000 dnat ip to 10.0.0.2
-		udp dport 1000-9000 dnat ip to 192.0.2.2; }; }`))
-	require.NoError(t, err)
+		udp dport 1000-9000 dnat ip to 192.0.2.2; }; }`)
 	require.NoError(t, h.Do(func() error {
 		tcp, err := net.Listen("tcp6", ":45000")
 		if err != nil {

@@ -25,9 +25,7 @@ func (h *bareHost) listenOn(t *testing.T, device, address string) net.Listener {
 	ln, err := h.Listen("tcp", address)
 	require.NoError(t, err)
 	t.Cleanup(func() { ln.Close() })
-	raw, err := ln.(*net.TCPListener).SyscallConn()
-	require.NoError(t, err)
-	require.NoError(t, raw.Control(func(fd uintptr) { require.NoError(t, unix.BindToDevice(int(fd), device)) }))
+	require.NoError(t, lab.Control(ln, func(fd int) error { return unix.BindToDevice(fd, device) }))
 	return ln
 }
 
@@ -140,14 +138,13 @@ func TestConnectionsInAZoneAreFound(t *testing.T) {
 	l := lab.NewForTest(t)
 	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
 	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
-	_, err := h.Run(exec.Command(skip.Without(t, "nft"), `add table inet t
+	h.Nft(t, `add table inet t
 		add chain inet t nat { type nat hook prerouting priority -100; }
 		add chain inet t in { type filter hook prerouting priority -300; }
 		add chain inet t out { type filter hook output priority -300; }
 		add rule inet t nat tcp dport 80 redirect to 8080
 		add rule inet t in tcp dport 80 ct zone set 5
-		add rule inet t out tcp sport 8080 ct zone set 5`))
-	require.NoError(t, err)
+		add rule inet t out tcp sport 8080 ct zone set 5`)
 	h.listenOn(t, "", ":80")
 	ln := h.listenOn(t, "", ":8080")
 	keys := []dpr.FlowKey{client.connect(t, "192.0.2.1:80", ln), client.connect(t, "[fd00::1]:80", ln)}
@@ -172,11 +169,7 @@ func TestMissBehindNATIsNoEnd(t *testing.T) {
 	l := lab.NewForTest(t)
 	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
 	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
-	nft := func(rules string) {
-		_, err := h.Run(exec.Command(skip.Without(t, "nft"), rules))
-		require.NoError(t, err)
-	}
-	nft(`add table inet t
+	h.Nft(t, `add table inet t
 		add chain inet t nat { type nat hook prerouting priority -100; }
 		add rule inet t nat tcp dport 80 redirect to 8080`)
 	proxy := h.listenOn(t, "", ":80") // like Docker's
@@ -193,7 +186,7 @@ func TestMissBehindNATIsNoEnd(t *testing.T) {
 	}
 	require.Equal(t, control.SocketGone, stateOf(t, sockets, unusedAt(netip.MustParseAddrPort("192.0.2.1:8080"))), "without NAT")
 
-	nft(`add chain inet t in { type filter hook prerouting priority -300; }
+	h.Nft(t, `add chain inet t in { type filter hook prerouting priority -300; }
 		add chain inet t out { type filter hook output priority -300; }
 		add rule inet t in tcp dport 80 ct zone set 5
 		add rule inet t out tcp sport 8080 ct zone set 5`)
@@ -204,7 +197,7 @@ func TestMissBehindNATIsNoEnd(t *testing.T) {
 
 	require.NoError(t, proxy.Close())
 	require.Equal(t, control.SocketUnknown, stateOf(t, sockets, keys[0]), "before a refusal")
-	nft("flush ruleset") // as when the container stops
+	h.Nft(t, "flush ruleset") // as when the container stops
 	require.NoError(t, h.Do(func() error { sockets.DetectStoppedServers(keys); return nil }))
 	for _, key := range keys {
 		require.Equal(t, control.SocketGone, stateOf(t, sockets, key), "after a refusal, %v", key)
@@ -216,10 +209,9 @@ func TestZonesAreNotSoughtWhereConnectionsAreFound(t *testing.T) {
 	l := lab.NewForTest(t)
 	client := addBareHost(t, l, "client", "192.0.2.9/24")
 	h := addBareHost(t, l, "a", "192.0.2.1/24")
-	_, err := h.Run(exec.Command(skip.Without(t, "nft"), `add table inet t
+	h.Nft(t, `add table inet t
 		add chain inet t nat { type nat hook prerouting priority -100; }
-		add rule inet t nat tcp dport 80 redirect to 8080`))
-	require.NoError(t, err)
+		add rule inet t nat tcp dport 80 redirect to 8080`)
 	ln := h.listenOn(t, "", ":8080")
 	sockets := h.open(t, "192.0.2.1").Sockets
 	for frontend, missed := range map[string]control.SocketState{"192.0.2.1:80": control.SocketUnknown, "192.0.2.1:8080": control.SocketGone} {
