@@ -8,11 +8,11 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -68,21 +68,19 @@ func TestPairNeedsTheGatewayOfTheSurvivor(t *testing.T) {
 		"the survivor's does not": {isolated: "b", why: "the default gateway of b does not answer"},
 		"the survivor is mute":    {peerIsMute: true, why: "has not said whether its default gateway answers"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				in := pairedRouter{id: "a", peer: "b", isolated: tt.isolated, peerIsMute: tt.peerIsMute}.inspector()
-				get := func(path string) *httptest.ResponseRecorder {
-					w := httptest.NewRecorder()
-					in.SocketHandler().ServeHTTP(w, httptest.NewRequest("GET", path, nil))
-					return w
-				}
-				var view Host
-				require.NoError(t, json.NewDecoder(get("/api/hosts/a").Body).Decode(&view))
-				require.Equal(t, tt.mayStop, view.MayStop)
-				require.Contains(t, view.Why, tt.why)
-				findings := get("/api/doctor").Body.String()
-				require.Equal(t, tt.isolated == "b", strings.Contains(findings, cure), findings)
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			in := pairedRouter{id: "a", peer: "b", isolated: tt.isolated, peerIsMute: tt.peerIsMute}.inspector()
+			get := func(path string) *httptest.ResponseRecorder {
+				w := httptest.NewRecorder()
+				in.SocketHandler().ServeHTTP(w, httptest.NewRequest("GET", path, nil))
+				return w
+			}
+			var view Host
+			require.NoError(t, json.NewDecoder(get("/api/hosts/a").Body).Decode(&view))
+			require.Equal(t, tt.mayStop, view.MayStop)
+			require.Contains(t, view.Why, tt.why)
+			findings := get("/api/doctor").Body.String()
+			require.Equal(t, tt.isolated == "b", strings.Contains(findings, cure), findings)
 		})
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/auth/keygate"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -31,28 +32,26 @@ func TestRelay(t *testing.T) {
 		{"back to the caller", 1, `says it is "a" and cannot be verified as "b"`},
 		{"to the host that is meant, as any network does", 4, ""},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				var calls atomic.Int32
-				hosts := map[string]*Channel{}
-				for id, i := range map[string]int{"a": 1, "c": 3, "b": 4} {
-					cfg := n.config(id, i, ring(t, 1))
-					cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-						calls.Add(1)
-						echo(w, r)
-					})
-					hosts[id], _ = run(t, cfg)
-				}
-				n.relay(t, 2, addr(tt.to))
-				err := hosts["a"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
-				if tt.want == "" {
-					require.NoError(t, err)
-					return
-				}
-				require.ErrorContains(t, err, tt.want)
-				require.Zero(t, calls.Load(), "the request stays with the caller")
-			})
+		bubble.Run(t, tt.name, func(t *testing.T) {
+			n := newNetwork()
+			var calls atomic.Int32
+			hosts := map[string]*Channel{}
+			for id, i := range map[string]int{"a": 1, "c": 3, "b": 4} {
+				cfg := n.config(id, i, ring(t, 1))
+				cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					calls.Add(1)
+					echo(w, r)
+				})
+				hosts[id], _ = run(t, cfg)
+			}
+			n.relay(t, 2, addr(tt.to))
+			err := hosts["a"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+			if tt.want == "" {
+				require.NoError(t, err)
+				return
+			}
+			require.ErrorContains(t, err, tt.want)
+			require.Zero(t, calls.Load(), "the request stays with the caller")
 		})
 	}
 }
@@ -100,20 +99,18 @@ func TestFalseCaller(t *testing.T) {
 		{"made without the cluster's key", []tls.Certificate{stranger.cert}, tls.VersionTLS13, false},
 		{"a member's, without its private key", []tls.Certificate{stolen}, tls.VersionTLS13, false},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				run(t, n.config("b", 2, ring(t, 1)))
-				raw, err := keygate.Dial(t.Context(), member.gateSecrets[0], func() (net.Conn, error) { return n.dial(1)(t.Context(), addr(2)) })
-				require.NoError(t, err)
-				conn := tls.Client(raw, &tls.Config{Certificates: tt.certs, MaxVersion: tt.version, InsecureSkipVerify: true})
-				defer conn.Close()
-				_, err = fmt.Fprint(conn, "GET / HTTP/1.1\r\nHost: b\r\n\r\n")
-				if err == nil {
-					_, err = conn.Read(make([]byte, 1))
-				}
-				require.Equal(t, tt.ok, err == nil, err)
-			})
+		bubble.Run(t, tt.name, func(t *testing.T) {
+			n := newNetwork()
+			run(t, n.config("b", 2, ring(t, 1)))
+			raw, err := keygate.Dial(t.Context(), member.gateSecrets[0], func() (net.Conn, error) { return n.dial(1)(t.Context(), addr(2)) })
+			require.NoError(t, err)
+			conn := tls.Client(raw, &tls.Config{Certificates: tt.certs, MaxVersion: tt.version, InsecureSkipVerify: true})
+			defer conn.Close()
+			_, err = fmt.Fprint(conn, "GET / HTTP/1.1\r\nHost: b\r\n\r\n")
+			if err == nil {
+				_, err = conn.Read(make([]byte, 1))
+			}
+			require.Equal(t, tt.ok, err == nil, err)
 		})
 	}
 }
@@ -154,23 +151,21 @@ func TestRotation(t *testing.T) {
 // connection is closed, whichever side's keys change.
 func TestRotationMeanwhile(t *testing.T) {
 	for _, side := range []string{"caller", "callee"} {
-		t.Run(side, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				hosts := map[string]*Channel{}
-				hosts["caller"], _ = run(t, n.config("a", 1, ring(t, 1)))
-				cfg := n.config("b", 2, ring(t, 1))
-				cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-					if r.URL.Path == "/rotate" {
-						_ = hosts[side].SetKeys(ring(t, 1, 2))
-					}
-					echo(w, r)
-				})
-				hosts["callee"], _ = run(t, cfg)
-				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
-				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				require.Equal(t, 2, n.countDials())
+		bubble.Run(t, side, func(t *testing.T) {
+			n := newNetwork()
+			hosts := map[string]*Channel{}
+			hosts["caller"], _ = run(t, n.config("a", 1, ring(t, 1)))
+			cfg := n.config("b", 2, ring(t, 1))
+			cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/rotate" {
+					_ = hosts[side].SetKeys(ring(t, 1, 2))
+				}
+				echo(w, r)
 			})
+			hosts["callee"], _ = run(t, cfg)
+			require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
+			require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+			require.Equal(t, 2, n.countDials())
 		})
 	}
 }

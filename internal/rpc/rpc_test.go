@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -151,17 +152,15 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and cannot be verified as "b"`, time.Second},
 		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", time.Second},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n, a := startCaller(t)
-				tt.there(t, n)
-				began := time.Now()
-				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-				defer cancel()
-				err := a.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
-				require.ErrorContains(t, err, tt.want)
-				require.LessOrEqual(t, time.Since(began), tt.within)
-			})
+		bubble.Run(t, tt.name, func(t *testing.T) {
+			n, a := startCaller(t)
+			tt.there(t, n)
+			began := time.Now()
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			err := a.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+			require.ErrorContains(t, err, tt.want)
+			require.LessOrEqual(t, time.Since(began), tt.within)
 		})
 	}
 }
@@ -222,23 +221,21 @@ func TestListenerFails(t *testing.T) {
 // Silent connections keep no member out, and displace none of its connections, wherever they come from.
 func TestSilentConnections(t *testing.T) {
 	for name, from := range map[string]int{"a stranger": 200, "another member": 3, "the member's own host": 1} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n, a := startCaller(t)
-				run(t, n.config("b", 2, ring(t, 1)))
-				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				const silent = maxInbound + 1
-				for range silent {
-					c, err := n.dial(from)(t.Context(), addr(2))
-					require.NoError(t, err)
-					defer c.Close()
-				}
-				synctest.Wait()
-				for _, lane := range []Lane{ClusterLane, ProgramLane} {
-					require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: lane}, "/", nil, nil))
-				}
-				require.Equal(t, silent+2, n.countDials(), "one for each lane")
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			n, a := startCaller(t)
+			run(t, n.config("b", 2, ring(t, 1)))
+			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+			const silent = maxInbound + 1
+			for range silent {
+				c, err := n.dial(from)(t.Context(), addr(2))
+				require.NoError(t, err)
+				defer c.Close()
+			}
+			synctest.Wait()
+			for _, lane := range []Lane{ClusterLane, ProgramLane} {
+				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: lane}, "/", nil, nil))
+			}
+			require.Equal(t, silent+2, n.countDials(), "one for each lane")
 		})
 	}
 }

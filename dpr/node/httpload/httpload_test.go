@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/httpload"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -120,13 +121,11 @@ func TestLastingConnectionsMove(t *testing.T) {
 		"not a bound client in a drain":     {wrap: httpload.Wrap, persistence: time.Minute, drain: node.StopServing},
 		"a bound client, in a forced drain": {wrap: httpload.Wrap, persistence: time.Minute, drain: node.StopServing | node.MoveBoundClients, moves: true},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				s := newSite(t, tt.persistence, tt.wrap)
-				byPeer, dials := s.post(s.newClientOfFirstHost(), func() { s.Node(0).Drain(tt.drain) })
-				require.Equal(t, tt.moves, byPeer > 0, byPeer)
-				require.Equal(t, tt.moves, dials > 1, dials)
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			s := newSite(t, tt.persistence, tt.wrap)
+			byPeer, dials := s.post(s.newClientOfFirstHost(), func() { s.Node(0).Drain(tt.drain) })
+			require.Equal(t, tt.moves, byPeer > 0, byPeer)
+			require.Equal(t, tt.moves, dials > 1, dials)
 		})
 	}
 }

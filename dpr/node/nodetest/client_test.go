@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -21,7 +22,7 @@ import (
 // respond with their host's ID.
 func eachFamily(t *testing.T, service node.Service, test func(*testing.T, *nodetest.Cluster)) {
 	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
-		runInBubble(t, name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			service.Policy = new(policies.RoundRobin)
 			c := nodetest.New(t, 3, node.Config{Addr: addr, Services: []node.Service{service}})
 			for i := range 3 {

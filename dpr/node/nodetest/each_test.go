@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 // Each host reports the load of its own function, also after a restart.
@@ -38,7 +39,7 @@ func TestEachHostHasItsLoad(t *testing.T) {
 func TestHostsWithOtherServices(t *testing.T) {
 	www, api, mail := node.Service{Name: "www", Port: 80}, node.Service{Name: "api", Port: 81}, node.Service{Name: "mail", Port: 25}
 	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
-		runInBubble(t, name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			cfgs := []node.Config{
 				{Services: []node.Service{www, api}},
 				{Services: []node.Service{www}},

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -21,7 +22,7 @@ import (
 // Full segments pass in both directions. A host without a router serves its own clients, and can start another.
 func TestLAN(t *testing.T) {
 	for name, prefix := range map[string]string{"IPv4": "192.0.2.", "IPv6": "2001:db8::"} {
-		runInBubble(t, name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			lan := nodetest.NewLAN()
 			defer func() { require.NoError(t, lan.Close()) }()
 			addrs := []netip.Addr{netip.MustParseAddr(prefix + "1"), netip.MustParseAddr(prefix + "2")}

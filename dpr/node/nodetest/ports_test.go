@@ -10,12 +10,13 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 // A port may go to another service while the host's own clients use it. Their server must go on seeing the same ends.
 func TestOwnClientsOutlastTheMoveOfTheirPort(t *testing.T) {
 	for network, proto := range map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP} {
-		runInBubble(t, network, func(t *testing.T) {
+		bubble.Run(t, network, func(t *testing.T) {
 			web := node.Service{Name: "web", Proto: proto, Port: 80, MorePorts: []node.PortRange{{First: 81}}}
 			c := nodetest.New(t, 1, node.Config{Services: []node.Service{web}})
 			listener, socket := c.Listen(0, 81), c.ListenPacket(0, 81)

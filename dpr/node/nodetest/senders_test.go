@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -118,7 +119,7 @@ func TestSendersReturnToAnEmptiedHost(t *testing.T) {
 		absence{"a server restarts", 2, stopServer, (*collectors).collect},
 		absence{"a peer reboots", 2, (*collectors).Kill, boot},
 	) {
-		runInBubble(t, tt.name, func(t *testing.T) {
+		bubble.Run(t, tt.name, func(t *testing.T) {
 			c := newCollectors(t, 0)
 			c.addSenders(24)
 			shares, moves := c.settle()
@@ -140,7 +141,7 @@ func TestSendersReturnToAnEmptiedHost(t *testing.T) {
 
 // Some sessions have been answered long ago. Others begin while the flows are spread, and still wait for their first answer.
 func TestSessionsStayWhenAHostReturns(t *testing.T) {
-	runInBubble(t, "a slow server", func(t *testing.T) {
+	bubble.Run(t, "a slow server", func(t *testing.T) {
 		c := newCollectors(t, time.Second)
 		c.Node(2).Drain(node.StopServing)
 		time.Sleep(time.Second)

@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -36,7 +37,7 @@ func dial(t *testing.T, c *nodetest.Cluster, address string) net.Conn {
 // A server stops gracefully, and then its node. Its slow request ends, new clients go to the peer, and nobody warns.
 func TestGracefulStopCutsNoRequest(t *testing.T) {
 	for name, dialled := range map[string]string{"redirected": "host0:80", "the control": "host1:80"} {
-		runInBubble(t, name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			c := nodetest.New(t, 2, web(t))
 			serve(t, c, 0, 80)
 			slow := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -77,7 +78,7 @@ func TestCloseResetsOnlyRedirectedConnections(t *testing.T) {
 		"serving host":   {"host0:80", 1, true},
 		"not redirected": {"host1:80", 1, false},
 	} {
-		runInBubble(t, name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			c := nodetest.New(t, 2, web(t))
 			ln := c.Listen(1, 80)
 			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
@@ -175,7 +176,7 @@ func TestCloseGivesUpStuckFunctions(t *testing.T) {
 		}},
 	} {
 		if !tt.holdsLock {
-			runInBubble(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install, tt.mayAbandon, 4*time.Second) })
+			bubble.Run(t, name, func(t *testing.T) { closeWhileStuck(t, tt.install, tt.mayAbandon, 4*time.Second) })
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -83,18 +84,16 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 		"it keeps its node address":           {"192.0.2.2:6080", true},
 		"its node address is on another link": {"203.0.113.2:6080", true},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				node := netip.MustParseAddrPort(tt.node)
-				owner := reports.Member{ID: "b", Node: node, Frontends: []netip.Addr{node.Addr(), peerAddr, unused}}
-				s := New(occupiedLink{}, func(context.Context, netip.Addr) error { return nil }, nil)
-				began := time.Now()
-				free, ownerIsUp := s.ProbeAddrs(t.Context(), own, owner)
-				require.Equal(t, tt.isUp, ownerIsUp)
-				require.Contains(t, free, unused)
-				require.NotContains(t, free, peerAddr)
-				require.Equal(t, probeTime, time.Since(began))
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			node := netip.MustParseAddrPort(tt.node)
+			owner := reports.Member{ID: "b", Node: node, Frontends: []netip.Addr{node.Addr(), peerAddr, unused}}
+			s := New(occupiedLink{}, func(context.Context, netip.Addr) error { return nil }, nil)
+			began := time.Now()
+			free, ownerIsUp := s.ProbeAddrs(t.Context(), own, owner)
+			require.Equal(t, tt.isUp, ownerIsUp)
+			require.Contains(t, free, unused)
+			require.NotContains(t, free, peerAddr)
+			require.Equal(t, probeTime, time.Since(began))
 		})
 	}
 }
@@ -132,8 +131,7 @@ func TestMoveAddrIsRetried(t *testing.T) {
 			return ctx.Err()
 		}
 		m.updateMoves(t.Context(), new(frontends.Own), []netip.Addr{peerAddr}, nil)
-		<-time.After(2*moveRetryInterval + time.Second)
-		synctest.Wait()
+		bubble.Advance(2*moveRetryInterval + time.Second)
 		require.Equal(t, 3, calls)
 		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
 		require.False(t, ended)

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 // A handler gives each record's host and reason to a function.
@@ -78,17 +79,15 @@ func TestOneRecordForEachConnection(t *testing.T) {
 		{"repeated datagram", "web", udp, []step{first, {reason: control.Refused}, {s, 0, "h3", control.Redispatched}}, []string{"h3 redispatched"}},
 		{"two UDP flows", "web", udp, []step{first, {30 * s, 0, "h2", 0}}, []string{"h2 policy", "h2 policy"}},
 	} {
-		t.Run(tt.name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var got []string
-				log, finish := startLog(t, func(line string) { got = append(got, line) })
-				for _, next := range tt.steps {
-					time.Sleep(next.pause)
-					log.Note(&control.Choice{Service: tt.service, Proto: tt.proto, At: time.Now(), ISN: next.isn, Host: next.host, Reason: next.reason})
-				}
-				finish()
-				require.Equal(t, tt.want, got)
-			})
+		bubble.Run(t, tt.name, func(t *testing.T) {
+			var got []string
+			log, finish := startLog(t, func(line string) { got = append(got, line) })
+			for _, next := range tt.steps {
+				time.Sleep(next.pause)
+				log.Note(&control.Choice{Service: tt.service, Proto: tt.proto, At: time.Now(), ISN: next.isn, Host: next.host, Reason: next.reason})
+			}
+			finish()
+			require.Equal(t, tt.want, got)
 		})
 	}
 }

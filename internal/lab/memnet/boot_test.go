@@ -3,12 +3,12 @@ package memnet
 import (
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/flow"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/platform"
 )
@@ -25,34 +25,32 @@ func TestGuardOutlastsASlowSwitchPort(t *testing.T) {
 		"a lone host hears its gateway":  {1, 0, 0, 3 * time.Second},
 		"the gateway is silent for good": {1, 70 * time.Second, 45 * time.Second, 65 * time.Second},
 	} {
-		t.Run(name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			logtest.Expect(t, logtest.Outage)
-			synctest.Test(t, func(t *testing.T) {
-				c := newTestbed(t, tt.hosts)
-				m := c.machines[0]
-				var heldFor atomic.Int64
-				c.run(func() {
-					time.Sleep(3 * time.Second)
-					m.powerOff()
-					time.Sleep(5 * time.Second)
-					booted := time.Now()
-					m.guardedUntil = booted.Add(flow.MaxHold)
-					m.lowerGuard = func(part platform.GuardPart) error {
-						if part == platform.HeldDatagrams {
-							heldFor.Store(int64(time.Since(booted)))
-						}
-						return nil
+			c := newTestbed(t, tt.hosts)
+			m := c.machines[0]
+			var heldFor atomic.Int64
+			c.run(func() {
+				time.Sleep(3 * time.Second)
+				m.powerOff()
+				time.Sleep(5 * time.Second)
+				booted := time.Now()
+				m.guardedUntil = booted.Add(flow.MaxHold)
+				m.lowerGuard = func(part platform.GuardPart) error {
+					if part == platform.HeldDatagrams {
+						heldFor.Store(int64(time.Since(booted)))
 					}
-					c.fault.Store(&event{Kind: linkLost, Host: m.number})
-					m.boot()
-					m.startRouter()
-					time.Sleep(tt.portDelay)
-					c.fault.Store(nil)
-					time.Sleep(5 * time.Second)
-				})
-				require.Greater(t, time.Duration(heldFor.Load()), tt.earliest)
-				require.Less(t, time.Duration(heldFor.Load()), tt.latest)
+					return nil
+				}
+				c.fault.Store(&event{Kind: linkLost, Host: m.number})
+				m.boot()
+				m.startRouter()
+				time.Sleep(tt.portDelay)
+				c.fault.Store(nil)
+				time.Sleep(5 * time.Second)
 			})
+			require.Greater(t, time.Duration(heldFor.Load()), tt.earliest)
+			require.Less(t, time.Duration(heldFor.Load()), tt.latest)
 		})
 	}
 }

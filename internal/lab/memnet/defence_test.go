@@ -4,11 +4,11 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
@@ -26,22 +26,20 @@ func TestLiveHostDefendsItsAddress(t *testing.T) {
 		"two hosts are parted":    {2, event{Kind: partitioned, Sides: 1}, true},
 		"its link is down":        {3, event{Kind: linkLost}, false},
 	} {
-		t.Run(name, func(t *testing.T) {
+		bubble.Run(t, name, func(t *testing.T) {
 			logtest.Expect(t, logtest.Outage)
-			synctest.Test(t, func(t *testing.T) {
-				c := newTestbed(t, tt.hosts)
-				owner := c.machines[0]
-				var wasTakenOver, keepsAddr bool
-				c.run(func() {
-					time.Sleep(5 * time.Second)
-					c.fault.Store(&tt.fault)
-					wasTakenOver = await(10*time.Second, owner.isProxied)
-					time.Sleep(time.Second)
-					keepsAddr = owner.receives(owner.frontend)
-				})
-				require.True(t, wasTakenOver)
-				require.Equal(t, tt.keepsAddr, keepsAddr)
+			c := newTestbed(t, tt.hosts)
+			owner := c.machines[0]
+			var wasTakenOver, keepsAddr bool
+			c.run(func() {
+				time.Sleep(5 * time.Second)
+				c.fault.Store(&tt.fault)
+				wasTakenOver = await(10*time.Second, owner.isProxied)
+				time.Sleep(time.Second)
+				keepsAddr = owner.receives(owner.frontend)
 			})
+			require.True(t, wasTakenOver)
+			require.Equal(t, tt.keepsAddr, keepsAddr)
 		})
 	}
 }

@@ -5,11 +5,11 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -68,14 +68,12 @@ func TestStopsSoon(t *testing.T) {
 		"rare gossip":      func(c *Config) { c.Interval = time.Hour },
 		"a silent seed":    func(c *Config) { c.Seeds = []string{addrOf(9).String()} },
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				hosts := startHosts(t, newNetwork(), 2, hostConfig{change: change})
-				advance(20*time.Second + 123*time.Millisecond)
-				began := time.Now()
-				hosts[1].stop()
-				require.LessOrEqual(t, time.Since(began), 5*time.Second)
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			hosts := startHosts(t, newNetwork(), 2, hostConfig{change: change})
+			bubble.Advance(20*time.Second + 123*time.Millisecond)
+			began := time.Now()
+			hosts[1].stop()
+			require.LessOrEqual(t, time.Since(began), 5*time.Second)
 		})
 	}
 }
@@ -88,21 +86,19 @@ func TestClustersDoNotMix(t *testing.T) {
 		"another key":    {cluster: "blue", keys: keyring(t, 2)},
 		"a copy of ours": {cluster: "green", id: "h2"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				a := startHosts(t, n, 2, hostConfig{cluster: "blue"})[0]
-				c := startHost(t, n, 3, other)
-				advance(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
-				require.Equal(t, allUp(1, 2), a.states())
-				require.NotContains(t, c.states(), " ", "nobody but itself")
-				require.Positive(t, a.g.Stats().Foreign)
-				require.Zero(t, a.g.Stats().UnknownKey+a.g.Stats().Conflicts)
-				require.Regexp(t, `^.*INFO.*host-foreign from=10.0.0.3 .*\n$`, a.log.String())
-				require.Positive(t, c.g.Stats().UnknownKey)
-				require.Zero(t, c.g.Stats().Foreign)
-				require.Regexp(t, `^.*WARN.*name and key.*from=10.0.0.1\n$`, c.log.String())
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			n := newNetwork()
+			a := startHosts(t, n, 2, hostConfig{cluster: "blue"})[0]
+			c := startHost(t, n, 3, other)
+			bubble.Advance(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
+			require.Equal(t, allUp(1, 2), a.states())
+			require.NotContains(t, c.states(), " ", "nobody but itself")
+			require.Positive(t, a.g.Stats().Foreign)
+			require.Zero(t, a.g.Stats().UnknownKey+a.g.Stats().Conflicts)
+			require.Regexp(t, `^.*INFO.*host-foreign from=10.0.0.3 .*\n$`, a.log.String())
+			require.Positive(t, c.g.Stats().UnknownKey)
+			require.Zero(t, c.g.Stats().Foreign)
+			require.Regexp(t, `^.*WARN.*name and key.*from=10.0.0.1\n$`, c.log.String())
 		})
 	}
 }

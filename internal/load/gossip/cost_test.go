@@ -7,12 +7,12 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"text/tabwriter"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -32,17 +32,15 @@ func TestCost(t *testing.T) {
 	for _, s := range strings.Split(*figureHosts, ",") {
 		n, err := strconv.Atoi(s)
 		require.NoError(t, err)
-		t.Run(s, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var measured rates
-				measured, length = measureCost(t, n)
-				computed := expectedCost(n, length)
-				// Hosts in one process report at the same ticks, so some rounds have
-				// nothing to send.
-				require.InEpsilon(t, computed.packets, measured.packets, 0.15)
-				require.InEpsilon(t, computed.bytes, measured.bytes, 0.3)
-				measured.print(w, "measured", n)
-			})
+		bubble.Run(t, s, func(t *testing.T) {
+			var measured rates
+			measured, length = measureCost(t, n)
+			computed := expectedCost(n, length)
+			// Hosts in one process report at the same ticks, so some rounds have
+			// nothing to send.
+			require.InEpsilon(t, computed.packets, measured.packets, 0.15)
+			require.InEpsilon(t, computed.bytes, measured.bytes, 0.3)
+			measured.print(w, "measured", n)
 		})
 	}
 	for _, n := range []int{10, 1000, 10_000} {
@@ -69,7 +67,7 @@ func measureCost(t *testing.T, n int) (rates, int) {
 	net.onSend = tap.record
 	hosts := startHosts(t, net, n, hostConfig{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }})
 	waitUntilAllUp(t, hosts)
-	advance(20 * time.Second) // until everything is known everywhere
+	bubble.Advance(20 * time.Second) // until everything is known everywhere
 	window := min(3*time.Minute, 10_000*time.Second/time.Duration(n))
 	net.streamed.Store(0)
 	c := tap.during(window, n)

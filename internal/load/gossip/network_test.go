@@ -20,6 +20,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -259,13 +260,7 @@ func stopAll(hosts ...*testHost) {
 		stopping.Go(h.stop)
 	}
 	stopping.Wait()
-	advance(time.Minute) // memberlist may still be waiting for a peer
-}
-
-// advance lets d of the bubble's time go by.
-func advance(d time.Duration) {
-	<-time.After(d)
-	synctest.Wait()
+	bubble.Advance(time.Minute) // memberlist may still be waiting for a peer
 }
 
 // within lets up to d pass until ok is true, and returns how long it took.
@@ -274,7 +269,7 @@ func within(t *testing.T, d time.Duration, ok func() bool) time.Duration {
 	begin := time.Now()
 	for !ok() {
 		require.LessOrEqual(t, time.Since(begin), d, "too late")
-		advance(10 * time.Millisecond)
+		bubble.Advance(10 * time.Millisecond)
 	}
 	return time.Since(begin)
 }

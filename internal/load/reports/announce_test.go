@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
@@ -21,15 +23,15 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 				sent.Add(1)
 				saysHealthy.Store(r.Services[0].Healthy)
 			})
-			advance(time.Minute)
+			bubble.Advance(time.Minute)
 			for sent.Store(0); sent.Load() == 0; { // until just after a regular report
-				advance(time.Millisecond)
+				bubble.Advance(time.Millisecond)
 			}
 			flap := func(times int) int {
 				sent.Store(0)
 				for i := range times {
 					table.SetHealth("www", i%2 == 1, false)
-					advance(7 * time.Millisecond)
+					bubble.Advance(7 * time.Millisecond)
 				}
 				return int(sent.Load())
 			}
@@ -39,13 +41,13 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 			for i := range 21 { // for over two periods, early reports keep postponing the regular one
 				require.NoError(t, table.SetSelf(Self{ID: "a", Weight: new(2 + i), Services: []LocalService{{Name: "www"}}}))
 				table.SetHealth("www", true, false) // no change, so it uses up nothing
-				advance(DefaultMinInterval)
+				bubble.Advance(DefaultMinInterval)
 			}
 			table.SetHealth("www", false, false)
-			advance(time.Millisecond)
+			bubble.Advance(time.Millisecond)
 			require.False(t, saysHealthy.Load(), "an outage on a busy host")
 			require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
-			advance(time.Millisecond)
+			bubble.Advance(time.Millisecond)
 			require.True(t, saysHealthy.Load(), "its end, which comes with a reload")
 		})
 	}

@@ -9,11 +9,12 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"text/tabwriter"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 var costHosts = flag.String("hosts", "10,1000", "the sizes of the clusters that TestCost measures")
@@ -34,15 +35,13 @@ func TestCost(t *testing.T) {
 		for _, s := range strings.Split(*costHosts, ",") {
 			n, err := strconv.Atoi(s)
 			require.NoError(t, err)
-			t.Run(fmt.Sprint(name, "/", n), func(t *testing.T) {
-				synctest.Test(t, func(t *testing.T) {
-					var measured rates
-					measured, length = measureCost(t, n, oneByOne)
-					computed := expectedCost(n, length, oneByOne)
-					require.InEpsilon(t, computed.packets, measured.packets, 0.1)
-					require.LessOrEqual(t, measured.bytes, DefaultMaxRate*1.1)
-					measured.print(w, name+", measured", n)
-				})
+			bubble.Run(t, fmt.Sprint(name, "/", n), func(t *testing.T) {
+				var measured rates
+				measured, length = measureCost(t, n, oneByOne)
+				computed := expectedCost(n, length, oneByOne)
+				require.InEpsilon(t, computed.packets, measured.packets, 0.1)
+				require.LessOrEqual(t, measured.bytes, DefaultMaxRate*1.1)
+				measured.print(w, name+", measured", n)
 			})
 		}
 		expectedCost(10_000, length, oneByOne).print(w, name+", computed", 10_000)
@@ -95,13 +94,13 @@ func measureCost(t *testing.T, n int, oneByOne bool) (rates, int) {
 		length.Store(int64(len(b)))
 	}
 	sender := startHost(t, net, 1, func(c *BroadcasterConfig) { c.To = to })
-	advance(2 * DefaultPeriod) // after the first, the length of a report is known
+	bubble.Advance(2 * DefaultPeriod) // after the first, the length of a report is known
 	r := expectedCost(n, int(length.Load()), oneByOne)
-	advance(2 * r.period)
+	bubble.Advance(2 * r.period)
 	datagrams.Store(0)
 	bytes.Store(0)
 	window := 100 * r.period
-	advance(window)
+	bubble.Advance(window)
 	sender.stop()
 	r.packets, r.bytes = float64(datagrams.Load())/window.Seconds(), float64(bytes.Load())/window.Seconds()
 	return r, int(length.Load())

@@ -6,10 +6,11 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 // The second host has the ID of the first, as a copy of a cluster would.
@@ -26,34 +27,32 @@ func TestClustersDoNotMix(t *testing.T) {
 		"another key":    {keyring(t, 1), keyring(t, 2), "blue", ErrKey},
 		"another secret": {keyring(t, 1), otherSecret, "blue", ErrTag},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				n := newNetwork()
-				var log bytes.Buffer
-				a := startHost(t, n, 1, func(c *BroadcasterConfig) {
-					c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
-					require.NoError(t, c.Table.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
-				})
-				b := startHost(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
-					c.Keys = tt.theirs
-					require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
-				})
-				advance(3 * time.Minute)
-				stats := a.broadcaster.Stats()
-				require.Positive(t, stats.Foreign)
-				require.Equal(t, stats.Received, stats.Own+stats.Foreign)
-				require.Regexp(t, `^.*INFO.*host-foreign from=203.0.113.7 .*\n$`, log.String())
-				require.ErrorIs(t, a.table.IgnoredHosts(time.Now())[0].Reason, tt.want)
-
-				log.Reset()
-				require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
-				advance(3 * time.Minute)
-				require.Equal(t, stats.Foreign, a.broadcaster.Stats().Foreign, "a listed peer is not foreign")
-				require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
-				require.Empty(t, a.table.IgnoredHosts(time.Now()))
-				require.Equal(t, "h1:up", a.states())
-				require.Equal(t, "h1:up", b.states())
+		bubble.Run(t, name, func(t *testing.T) {
+			n := newNetwork()
+			var log bytes.Buffer
+			a := startHost(t, n, 1, func(c *BroadcasterConfig) {
+				c.Keys, c.Logger = tt.ours, slog.New(slog.NewTextHandler(&log, nil))
+				require.NoError(t, c.Table.SetSelf(Self{Cluster: "blue", ID: "h1", Node: node(1)}))
 			})
+			b := startHost(t, n, 2, func(c *BroadcasterConfig) { // it does not send from its node address
+				c.Keys = tt.theirs
+				require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
+			})
+			bubble.Advance(3 * time.Minute)
+			stats := a.broadcaster.Stats()
+			require.Positive(t, stats.Foreign)
+			require.Equal(t, stats.Received, stats.Own+stats.Foreign)
+			require.Regexp(t, `^.*INFO.*host-foreign from=203.0.113.7 .*\n$`, log.String())
+			require.ErrorIs(t, a.table.IgnoredHosts(time.Now())[0].Reason, tt.want)
+
+			log.Reset()
+			require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
+			bubble.Advance(3 * time.Minute)
+			require.Equal(t, stats.Foreign, a.broadcaster.Stats().Foreign, "a listed peer is not foreign")
+			require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
+			require.Empty(t, a.table.IgnoredHosts(time.Now()))
+			require.Equal(t, "h1:up", a.states())
+			require.Equal(t, "h1:up", b.states())
 		})
 	}
 }

@@ -11,7 +11,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -136,9 +135,3 @@ func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig))
 }
 
 func (s *testHost) states() string { return states(s.table, time.Now()) }
-
-// advance lets d of the bubble's time go by.
-func advance(d time.Duration) {
-	<-time.After(d)
-	synctest.Wait()
-}

@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -86,16 +87,14 @@ func TestCloseAwaitsItsOwnWork(t *testing.T) {
 		"slow resets":  {abortTime: long},
 		"a slow close": {closeTime: long},
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				cfg, parts := singleNodeParts()
-				n := d.startOn(t, cfg, parts)
-				began := time.Now()
-				require.NoError(t, n.Close())
-				require.True(t, d.hasReset.Load())
-				require.True(t, d.isClosed.Load())
-				require.InDelta(t, (d.abortTime + d.closeTime).Seconds(), time.Since(began).Seconds(), 1)
-			})
+		bubble.Run(t, name, func(t *testing.T) {
+			cfg, parts := singleNodeParts()
+			n := d.startOn(t, cfg, parts)
+			began := time.Now()
+			require.NoError(t, n.Close())
+			require.True(t, d.hasReset.Load())
+			require.True(t, d.isClosed.Load())
+			require.InDelta(t, (d.abortTime + d.closeTime).Seconds(), time.Since(began).Seconds(), 1)
 		})
 	}
 }
@@ -156,23 +155,21 @@ func TestWhenCloseResets(t *testing.T) {
 		"user space with NoPin": {isUserspace: true, noPin: true, resets: true},
 	} {
 		for program, isStandalone := range map[string]bool{"an embedder": false, "the command": true} {
-			t.Run(name+", "+program, func(t *testing.T) {
-				synctest.Test(t, func(t *testing.T) {
-					cfg, parts := singleNodeParts()
-					cfg.NoPin = tt.noPin
-					parts.Pinned = tt.isPinned
-					if tt.isUserspace {
-						parts.DatapathKind = spec.Userspace
-					}
-					d := new(slowDatapath)
-					n := d.startOn(t, cfg, parts)
-					if isStandalone {
-						door.Supervisor(n).SetStandalone()
-					}
-					require.Equal(t, tt.resets && !isStandalone, door.Inspector(n).Status().ResetsAtStop)
-					require.NoError(t, n.Close())
-					require.Equal(t, tt.resets, d.hasReset.Load())
-				})
+			bubble.Run(t, name+", "+program, func(t *testing.T) {
+				cfg, parts := singleNodeParts()
+				cfg.NoPin = tt.noPin
+				parts.Pinned = tt.isPinned
+				if tt.isUserspace {
+					parts.DatapathKind = spec.Userspace
+				}
+				d := new(slowDatapath)
+				n := d.startOn(t, cfg, parts)
+				if isStandalone {
+					door.Supervisor(n).SetStandalone()
+				}
+				require.Equal(t, tt.resets && !isStandalone, door.Inspector(n).Status().ResetsAtStop)
+				require.NoError(t, n.Close())
+				require.Equal(t, tt.resets, d.hasReset.Load())
 			})
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
@@ -38,40 +39,37 @@ func TestLoggerMayReadTheNode(t *testing.T) {
 		"a drain":  func(n *node.Node, _ node.Config) { n.Drain(node.StopServing) },
 		"a reload": func(n *node.Node, cfg node.Config) { _ = n.Reconfigure(cfg) },
 	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var started atomic.Pointer[node.Node]
-				var isBroken, hasRead atomic.Bool
-				cfg, parts := singleNodeParts()
-				cfg.Services[0].Policy = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
-					if isBroken.Load() {
-						panic("broken") // The loop logs that.
-					}
-					return policies.Stay{}.Build(s)
-				})
-				cfg.Logger = slog.New(slog.NewTextHandler(hookWriter(func(line string) {
-					if !strings.Contains(line, "cannot balance") {
-						return
-					}
-					n := started.Load()
-					go n.Drain(node.StopServing | node.MoveBoundClients)
-					time.Sleep(time.Millisecond)
-					done, cancel := context.WithCancel(context.Background())
-					cancel()
-					_ = n.WaitReady(done)
-					_, _ = n.Flows()
-					hasRead.Store(n.Status().Alone == nil)
-				}), nil))
-				n := startNode(t, cfg, parts)
-				defer n.Close()
-				started.Store(n)
-				time.Sleep(time.Second)
-				synctest.Wait()
-
-				isBroken.Store(true)
-				command(n, cfg)
-				require.True(t, hasRead.Load())
+		bubble.Run(t, name, func(t *testing.T) {
+			var started atomic.Pointer[node.Node]
+			var isBroken, hasRead atomic.Bool
+			cfg, parts := singleNodeParts()
+			cfg.Services[0].Policy = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
+				if isBroken.Load() {
+					panic("broken") // The loop logs that.
+				}
+				return policies.Stay{}.Build(s)
 			})
+			cfg.Logger = slog.New(slog.NewTextHandler(hookWriter(func(line string) {
+				if !strings.Contains(line, "cannot balance") {
+					return
+				}
+				n := started.Load()
+				go n.Drain(node.StopServing | node.MoveBoundClients)
+				time.Sleep(time.Millisecond)
+				done, cancel := context.WithCancel(context.Background())
+				cancel()
+				_ = n.WaitReady(done)
+				_, _ = n.Flows()
+				hasRead.Store(n.Status().Alone == nil)
+			}), nil))
+			n := startNode(t, cfg, parts)
+			defer n.Close()
+			started.Store(n)
+			bubble.Advance(time.Second)
+
+			isBroken.Store(true)
+			command(n, cfg)
+			require.True(t, hasRead.Load())
 		})
 	}
 }
