@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/bubble"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -20,7 +21,7 @@ import (
 // inject sends datagrams to a host, and lets it process them before time goes on.
 func (s *testHost) inject(list ...[]byte) {
 	for _, b := range list {
-		s.sock.queue <- datagram{addrOf(99), bytes.Clone(b)}
+		s.sock.Queue <- dprtest.Datagram{From: addrOf(99), Data: bytes.Clone(b)}
 		synctest.Wait()
 	}
 }
@@ -178,7 +179,7 @@ func FuzzDatagram(f *testing.F) {
 		<-done
 	})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		s.queue <- datagram{addrOf(2), b}
+		s.Queue <- dprtest.Datagram{From: addrOf(2), Data: b}
 		require.Empty(t, done, "it runs on")
 	})
 }

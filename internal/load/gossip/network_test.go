@@ -1,7 +1,6 @@
 package gossip
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/aes"
@@ -21,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/bubble"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -52,17 +52,10 @@ func (n *network) setCut(f func(udp bool, from, to netip.AddrPort) bool) {
 
 // sock has both sockets of a host.
 type sock struct {
-	net    *network
-	addr   netip.AddrPort
-	queue  chan datagram
-	conns  chan net.Conn
-	closed chan struct{}
-	once   sync.Once
-}
-
-type datagram struct {
-	from netip.AddrPort
-	data []byte
+	*dprtest.Inbox
+	net   *network
+	addr  netip.AddrPort
+	conns chan net.Conn
 }
 
 func addrOf(i int) netip.AddrPort {
@@ -70,22 +63,11 @@ func addrOf(i int) netip.AddrPort {
 }
 
 func (n *network) listen(addr netip.AddrPort) *sock {
-	s := &sock{
-		net: n, addr: addr, queue: make(chan datagram, 4096), conns: make(chan net.Conn, 64), closed: make(chan struct{}),
-	}
+	s := &sock{Inbox: dprtest.NewInbox(4096), net: n, addr: addr, conns: make(chan net.Conn, 64)}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.socks[addr] = s
 	return s
-}
-
-func (s *sock) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
-	select {
-	case <-s.closed:
-		return 0, netip.AddrPort{}, net.ErrClosed
-	case d := <-s.queue:
-		return copy(b, d.data), d.from, nil
-	}
 }
 
 func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
@@ -98,28 +80,22 @@ func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	if peer == nil || s.net.socks[s.addr] != s || s.net.cut != nil && s.net.cut(true, s.addr, to) {
 		return len(b), nil
 	}
-	select {
-	case peer.queue <- datagram{s.addr, bytes.Clone(b)}:
-	default: // its buffer is full
-	}
+	peer.Offer(s.addr, b)
 	return len(b), nil
 }
 
 func (s *sock) Close() error {
-	s.once.Do(func() {
-		s.net.mu.Lock()
-		defer s.net.mu.Unlock()
-		if s.net.socks[s.addr] == s {
-			delete(s.net.socks, s.addr)
-		}
-		close(s.closed)
-	})
-	return nil
+	s.net.mu.Lock()
+	defer s.net.mu.Unlock()
+	if s.net.socks[s.addr] == s {
+		delete(s.net.socks, s.addr)
+	}
+	return s.Inbox.Close()
 }
 
 func (s *sock) Accept() (net.Conn, error) {
 	select {
-	case <-s.closed:
+	case <-s.Closed:
 		return nil, net.ErrClosed
 	case c := <-s.conns:
 		return c, nil
@@ -147,7 +123,7 @@ func (s *sock) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	select {
 	case peer.conns <- streamConn{far, s.addr, s.net}:
 		return streamConn{near, to, s.net}, nil
-	case <-peer.closed:
+	case <-peer.Closed:
 		return nil, errors.New("connection refused")
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -29,41 +29,20 @@ type network struct {
 
 var broadcastAddr = netip.MustParseAddrPort("203.0.113.255:6082")
 
-type datagram struct {
-	from netip.AddrPort
-	data []byte
-}
-
 type sock struct {
-	net    *network
-	addr   netip.AddrPort
-	queue  chan datagram
-	closed chan struct{}
-	fail   chan error // errors for Read
+	*dprtest.Inbox
+	net  *network
+	addr netip.AddrPort
 }
 
 func newNetwork() *network { return &network{socks: map[netip.AddrPort]*sock{}} }
 
 func (n *network) listen(i int) *sock {
-	s := &sock{
-		net: n, addr: netip.AddrPortFrom(node(i).Addr(), DefaultPort),
-		queue: make(chan datagram, 1024), closed: make(chan struct{}), fail: make(chan error, 1024),
-	}
+	s := &sock{Inbox: dprtest.NewInbox(1024), net: n, addr: netip.AddrPortFrom(node(i).Addr(), DefaultPort)}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.socks[s.addr] = s
 	return s
-}
-
-func (s *sock) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
-	select {
-	case <-s.closed:
-		return 0, netip.AddrPort{}, net.ErrClosed
-	case err := <-s.fail:
-		return 0, netip.AddrPort{}, err
-	case d := <-s.queue:
-		return copy(b, d.data), d.from, nil
-	}
 }
 
 func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
@@ -79,7 +58,7 @@ func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 		}
 		reached = true
 		if s.net.drop == nil || !s.net.drop(s.addr, addr) {
-			peer.queue <- datagram{s.addr, bytes.Clone(b)}
+			peer.Queue <- dprtest.Datagram{From: s.addr, Data: bytes.Clone(b)}
 		}
 	}
 	if !reached {
@@ -94,12 +73,7 @@ func (s *sock) Close() error {
 	if s.net.socks[s.addr] == s {
 		delete(s.net.socks, s.addr)
 	}
-	select {
-	case <-s.closed:
-	default:
-		close(s.closed)
-	}
-	return nil
+	return s.Inbox.Close()
 }
 
 // testHost is a running host.

@@ -300,40 +300,21 @@ func (h *fleetHost) losesDatagram() bool {
 
 // A fleetSocket is a UDP socket.
 type fleetSocket struct {
-	*datapathtest.NullDevice
-	host  *fleetHost
-	addr  netip.AddrPort
-	queue chan fleetDatagram
-}
-
-type fleetDatagram struct {
-	from netip.AddrPort
-	data []byte
+	*dprtest.Inbox
+	host *fleetHost
+	addr netip.AddrPort
 }
 
 func (h *fleetHost) bind(port uint16) *fleetSocket {
-	s := &fleetSocket{datapathtest.NewNullDevice(), h, netip.AddrPortFrom(h.addr, port), make(chan fleetDatagram, 1024)}
+	s := &fleetSocket{dprtest.NewInbox(1024), h, netip.AddrPortFrom(h.addr, port)}
 	h.fleet.sockets.Store(s.addr, s)
 	return s
 }
 
-func (s *fleetSocket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
-	select {
-	case d := <-s.queue:
-		return copy(b, d.data), d.from, nil
-	case <-s.Closed:
-		return 0, netip.AddrPort{}, net.ErrClosed
-	}
-}
-
 func (s *fleetSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	peer, isBound := s.host.fleet.sockets.Load(to)
-	if !isBound || !s.host.reaches(to.Addr()) || s.host.losesDatagram() {
-		return len(b), nil
-	}
-	select {
-	case peer.(*fleetSocket).queue <- fleetDatagram{s.addr, slices.Clone(b)}:
-	default: // nobody reads from a socket that is closed
+	if isBound && s.host.reaches(to.Addr()) && !s.host.losesDatagram() {
+		peer.(*fleetSocket).Offer(s.addr, b)
 	}
 	return len(b), nil
 }
