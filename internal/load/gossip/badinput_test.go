@@ -28,9 +28,7 @@ func (s *testHost) inject(list ...[]byte) {
 
 // Tries each truncation and each flipped bit of datagrams. Some of them have new reports.
 func TestDamage(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		n.setCut(func(_ bool, _, to netip.AddrPort) bool { return to == addrOf(1) })
 		bubble.Advance(time.Second) // everything sent from now on is new to host 1
 		var sent [][]byte
@@ -103,9 +101,7 @@ func alive(name string, at netip.AddrPort, versions ...byte) []byte {
 }
 
 func TestPoisonedVersions(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		good := encrypt(alive("good@1", addrOf(50), 1, 5, 5, 0, 0, 0), addrOf(1))
 		hosts[0].inject(good)
 		within(t, time.Minute, func() bool { return hosts[0].g.lost.has(addrOf(50)) }) // it was a member, and died
@@ -130,9 +126,7 @@ func TestPoisonedVersions(t *testing.T) {
 
 // A report carries its age, whatever path it took and whatever the clocks say.
 func TestAgesAddUp(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(5) })
 		made := map[string]time.Time{} // by report
 		for range 100 {

@@ -16,9 +16,7 @@ import (
 
 // A stranger records all datagrams of a cluster, with the indirect pings that a cut causes, and floods one host with them.
 func TestReplaysGetNoResponse(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		var tape [][]byte
 		n.mu.Lock()
 		n.onSend = func(_, _ netip.AddrPort, b []byte) { tape = append(tape, bytes.Clone(b)) }

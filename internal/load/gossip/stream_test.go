@@ -54,9 +54,7 @@ func TestReadMessage(t *testing.T) {
 
 // Callers that have passed the gate state lengths of 20 MB and more, or a million members in plain text, and send as little as possible.
 func TestStatedLengthsOfStreams(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		one, view, before := hosts[0], hosts[0].states(), hosts[0].g.Stats()
 		var memory, after runtime.MemStats
 		runtime.ReadMemStats(&memory)
@@ -78,9 +76,7 @@ func TestStatedLengthsOfStreams(t *testing.T) {
 
 // Strangers hold idle connections, one of them hundreds. Hosts still join, without delay.
 func TestSilentStreams(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		n := newNetwork()
-		hosts := startFiveHosts(t, n, hostConfig{})
+	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		calling, hangUp := context.WithCancel(t.Context())
 		call := func(from, times int) {
 			s := n.listen(addrOf(from))
