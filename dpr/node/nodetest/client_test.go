@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
 	"github.com/carom-dpr/carom/internal/lab/bubble"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -27,7 +28,7 @@ func eachFamily(t *testing.T, service node.Service, test func(*testing.T, *nodet
 			c := nodetest.New(t, 3, node.Config{Addr: addr, Services: []node.Service{service}})
 			for i := range 3 {
 				if service.Proto == dpr.UDP {
-					serveDatagrams(c, i, service.Port)
+					go dprtest.ReplyWith(c.ListenPacket(i, service.Port), c.Config(i).ID)
 				} else {
 					serve(t, c, i, service.Port)
 				}
@@ -36,20 +37,6 @@ func eachFamily(t *testing.T, service node.Service, test func(*testing.T, *nodet
 			test(t, c)
 		})
 	}
-}
-
-func serveDatagrams(c *nodetest.Cluster, host int, port uint16) {
-	socket := c.ListenPacket(host, port)
-	id := []byte(c.Config(host).ID)
-	go func() {
-		for {
-			_, from, err := socket.ReadFrom(make([]byte, 64))
-			if err != nil {
-				return
-			}
-			socket.WriteTo(id, from)
-		}
-	}()
 }
 
 type dialFunc = func(ctx context.Context, network, address string) (net.Conn, error)

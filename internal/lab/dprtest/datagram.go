@@ -49,3 +49,14 @@ func (in *Inbox) Close() error {
 	in.closing.Do(func() { close(in.Closed) })
 	return nil
 }
+
+// ReplyWith answers each datagram with a text, until the socket is closed.
+func ReplyWith(socket net.PacketConn, text string) {
+	for b := make([]byte, 64); ; {
+		_, from, err := socket.ReadFrom(b)
+		if err != nil {
+			return
+		}
+		_, _ = socket.WriteTo([]byte(text), from)
+	}
+}

@@ -23,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/door"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
@@ -31,19 +30,9 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A machineWithParts has the parts for one router, and no servers.
-type machineWithParts struct {
-	inmem.Simulated
-	parts platform.Parts
-}
-
-func (m machineWithParts) OpenParts(*spec.Spec, *resolve.Cache) (platform.Parts, error) {
-	return m.parts, nil
-}
-
 // startNode starts a node whose router gets the parts.
 func startNode(t *testing.T, cfg node.Config, parts platform.Parts) *node.Node {
-	n, err := door.Start(machineWithParts{parts: parts}, cfg, supervisor.Options{})
+	n, err := door.Start(inmem.Prepared{Parts: parts}, cfg, supervisor.Options{})
 	require.NoError(t, err)
 	return n
 }
