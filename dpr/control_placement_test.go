@@ -15,9 +15,7 @@ import (
 )
 
 func TestSetSnapshotRefuses(t *testing.T) {
-	e, err := dpr.New(dpr.Config{MaxFlows: 64})
-	require.NoError(t, err)
-	defer e.Close()
+	e := newEngine(t, dpr.Config{MaxFlows: 64})
 	require.ErrorContains(t, e.Control().Placement.SetSnapshot("web", nil, new(lb.Snapshot), nil, time.Now()), "policy is nil")
 	require.ErrorContains(t, e.Control().Placement.SetSnapshot("web", (*policies.Maglev)(nil), new(lb.Snapshot), nil, time.Now()), "nil *policies.Maglev")
 	require.ErrorContains(t, e.Control().Placement.SetSnapshot("web", policies.Stay{}, nil, nil, time.Now()), "snapshot is nil")

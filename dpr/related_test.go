@@ -26,12 +26,10 @@ var (
 func newServingHost(t *testing.T) *fixture {
 	t.Helper()
 	addrs := []netip.Addr{own, own6, vip.Addr(), vip6.Addr()}
-	e, err := dpr.New(dpr.Config{Services: []dpr.Service{
+	e := newEngine(t, dpr.Config{Services: []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs},
 		{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: addrs},
 	}})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	require.NoError(t, e.Control().SetPeers([]dpr.Peer{
 		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
 		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},

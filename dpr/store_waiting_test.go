@@ -100,12 +100,6 @@ func requireSignal(t *testing.T, c <-chan struct{}, what string) {
 	}
 }
 
-func packetOf(data []byte) []dpr.Packet {
-	pkts := dpr.NewPackets(1, 2048)
-	pkts[0].Len = copy(pkts[0].Buf[pkts[0].Off:], data)
-	return pkts
-}
-
 // While the kernel keeps one flow waiting, everything else goes on.
 func TestASlowKernelDelaysOnlyItsFlow(t *testing.T) {
 	own, redirected := tcp(syn, 0, 0), dprtest.TCP(client, netip.AddrPortFrom(h2Addrs[0], 80), dprtest.Options{Flags: syn})
@@ -132,7 +126,7 @@ func TestASlowKernelDelaysOnlyItsFlow(t *testing.T) {
 				x.fromNetwork(tt.before)
 			}
 			kernel.method = tt.method
-			slow := packetOf(tt.slow)
+			slow := []dpr.Packet{packet(tt.slow)}
 			slow[0].FromMode = tt.mode
 			slowIsDone := start(func() { x.Process(slow, x.now) })
 			requireSignal(t, kernel.entered, "the kernel was not called")
@@ -142,7 +136,7 @@ func TestASlowKernelDelaysOnlyItsFlow(t *testing.T) {
 			requireSignal(t, start(func() {
 				before := x.Stats().Services["web"].RedirectedOut
 				for port := range others {
-					x.Process(packetOf(tcpFrom(clientPort(1+port), syn, 0, 0)), x.now)
+					x.Process([]dpr.Packet{packet(tcpFrom(clientPort(1+port), syn, 0, 0))}, x.now)
 				}
 				x.TakeDeferred(dpr.NewPackets(1, 2048), x.now)
 				x.Tick(x.now)
@@ -161,7 +155,7 @@ func TestASlowKernelDelaysOnlyItsFlow(t *testing.T) {
 func TestACopyWaitsForItsFlow(t *testing.T) {
 	x, kernel := newSlowFixture(t, false)
 	kernel.method = "Claim"
-	first, second := packetOf(tcp(syn, 0, 0)), packetOf(tcp(syn, 0, 0))
+	first, second := []dpr.Packet{packet(tcp(syn, 0, 0))}, []dpr.Packet{packet(tcp(syn, 0, 0))}
 	firstIsDone := start(func() { x.Process(first, x.now) })
 	requireSignal(t, kernel.entered, "the kernel was not called")
 	x.choose("h3")
