@@ -72,7 +72,7 @@ type components struct {
 	bindings    *persist.Keeper
 	standby     *takeover.Standby
 	inbox       *inbox
-	guards      *userfunc.Guards
+	deadlines   *userfunc.Deadlines
 	lag         *datapath.Lag
 }
 
@@ -178,7 +178,7 @@ func fetchAddrs(sp *spec.Spec, parts *platform.Parts, standby *takeover.Standby,
 func (c *components) init(mux *http.ServeMux) (err error) {
 	log := c.firstSpec.Logger
 	c.inbox = newInbox(c.state)
-	c.guards = userfunc.New(log, c.owner.ProgramCalls)
+	c.deadlines = userfunc.New(log, c.owner.ProgramCalls)
 	c.lag = new(datapath.Lag)
 	probesInUserspace := c.parts.DatapathKind == spec.Userspace && !c.firstSpec.NoPathCheck
 	c.prober = probe.New(probe.Config{

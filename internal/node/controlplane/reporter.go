@@ -39,7 +39,7 @@ type reporter struct {
 	notifier        *notices.Notifier
 	monitor         *checks.Monitor
 	standby         *takeover.Standby
-	guards          *userfunc.Guards
+	deadlines       *userfunc.Deadlines
 
 	fillingTables fillingTables
 	synLimit      synLimitLog
@@ -49,7 +49,7 @@ func newReporter(c *components) reporter {
 	return reporter{
 		incarnation: c.incarnation, canHold: c.parts.CanHold(), checkPrivileges: c.parts.CheckPrivileges, log: c.firstSpec.Logger,
 		engine: c.engine, datapath: c.parts.Datapath, network: c.parts.Network, table: c.table,
-		notifier: c.notifier, monitor: c.monitor, standby: c.standby, guards: c.guards,
+		notifier: c.notifier, monitor: c.monitor, standby: c.standby, deadlines: c.deadlines,
 	}
 }
 
@@ -114,7 +114,7 @@ func (r *reporter) report(st *loopState) error {
 	sp := st.spec
 	var watchable []notices.ServiceConfig
 	for _, service := range sp.Services {
-		load := r.guards.Of(service.Name).Load(service.Load)
+		load := r.deadlines.Of(service.Name).Load(service.Load)
 		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
 	}
 	r.notifier.SetServices(watchable)

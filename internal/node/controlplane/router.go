@@ -124,7 +124,7 @@ func (r *Router) stop(g *goroutines, isClosed bool) error {
 	// and the transport. The mark comes before the command, since the loop may be waiting for the stuck functions of all
 	// services in turn.
 	if isClosed {
-		r.guards.BeginClose()
+		r.deadlines.BeginClose()
 		r.tell((*loop).beginClose)
 		g.end()
 	}
@@ -293,7 +293,7 @@ func (r *Router) followPeerNames(ctx context.Context) error {
 
 // watchPicks logs a policy's Pick that is stuck, until ctx is done.
 func (r *Router) watchPicks(ctx context.Context) error {
-	return r.guards.WatchPicks(ctx, func() *spec.Spec { return r.state.Load().spec })
+	return r.deadlines.WatchPicks(ctx, func() *spec.Spec { return r.state.Load().spec })
 }
 
 // sampleResources measures the host's resources until ctx is done.
@@ -305,7 +305,7 @@ func (r *Router) sampleResources(ctx context.Context) error {
 	// Sampling costs more than everything else that an idle node does, and usage over shorter intervals says little.
 	interval := max(r.firstSpec.Period, 2*time.Second)
 	// If the Meter is stuck when ctx is done, Call gives up waiting for it, so that the router can end.
-	err, _ := callback.Call(ctx, new(callback.Guard), userfunc.Limit, func() error { return r.firstSpec.Resources.Run(ctx, table, interval) })
+	err, _ := callback.Call(ctx, new(callback.Deadline), userfunc.Limit, func() error { return r.firstSpec.Resources.Run(ctx, table, interval) })
 	return err
 }
 

@@ -19,12 +19,12 @@ import (
 // The router wraps a Load anew whenever it changes its host's report.
 func TestStuckLoadKeepsItsCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		guard := New(slog.New(slog.DiscardHandler), new(callback.Watch)).Of("web")
+		deadline := New(slog.New(slog.DiscardHandler), new(callback.Watch)).Of("web")
 		counts := make(chan int, 1)
 		defer close(counts)
 		counts <- 7
 		for range 2 {
-			require.Equal(t, 7, guard.Load(func() int { return <-counts })())
+			require.Equal(t, 7, deadline.Load(func() int { return <-counts })())
 		}
 	})
 }
@@ -38,8 +38,8 @@ func TestOtherPicksDoNotHideAStuckOne(t *testing.T) {
 		defer cancel()
 		go all.WatchPicks(ctx, func() *spec.Spec { return &spec.Spec{Services: []spec.Service{{Name: "web"}}} })
 
-		stuck := &watchedPicker{picker: stuckPicker{ctx.Done()}, guard: all.Of("web")}
-		quick := &watchedPicker{picker: policies.Stay{}.Build(new(lb.Snapshot)), guard: all.Of("web")}
+		stuck := &watchedPicker{picker: stuckPicker{ctx.Done()}, deadline: all.Of("web")}
+		quick := &watchedPicker{picker: policies.Stay{}.Build(new(lb.Snapshot)), deadline: all.Of("web")}
 		keepPicking := func() {
 			for range 50 {
 				quick.Pick(lb.Flow{}, 0)
