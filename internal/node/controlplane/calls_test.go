@@ -31,7 +31,7 @@ var (
 )
 
 // newRespondingPeer returns a node "b" whose control channel responds to a, which runs on the given stub.
-func newRespondingPeer(t *testing.T, a *ManualRouter, under *stub) (*ManualRouter, *stub) {
+func newRespondingPeer(t *testing.T, a *ManualRun, under *stub) (*ManualRun, *stub) {
 	sp, l := spectest.Host(), dprtest.Listen(netip.AddrPortFrom(peerAddr, 6080))
 	sp.ID, sp.Addr = "b", peerAddr
 	under.dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return l.Dial(spectest.Host().Addr) }
@@ -45,7 +45,7 @@ func newRespondingPeer(t *testing.T, a *ManualRouter, under *stub) (*ManualRoute
 }
 
 func TestWhichConnectionsAreListed(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, kernel *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, kernel *stub) {
 		sp, at := *n.firstSpec, spectest.AddrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
@@ -78,7 +78,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 // host then has only a half-open connection, which used to be reset when the hold ended.
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[control.SocketState]int{control.SocketOpening: 1, control.SocketGone: 0} {
-		withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
+		withPeer(t, func(t *testing.T, a *ManualRun, s *stub) {
 			_, kernel := newRespondingPeer(t, a, s)
 			kernel.state, s.held = state, []dpr.FlowKey{{Client: spectest.AddrPorts("203.0.113.1:9")[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}}
 			background := tasks{ctx: t.Context()}
@@ -136,7 +136,7 @@ func TestStoppingPeerSparesSharedAddresses(t *testing.T) {
 // Remove calls the peers until one accepts the retirement. So a router that ends must not accept it.
 func TestRetirementIsAcceptedOnlyIfItHolds(t *testing.T) {
 	for _, hasEnded := range []bool{false, true} {
-		withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
+		withPeer(t, func(t *testing.T, a *ManualRun, s *stub) {
 			b, _ := newRespondingPeer(t, a, s)
 			if hasEnded {
 				ended, cancel := context.WithCancel(t.Context())

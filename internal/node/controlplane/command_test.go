@@ -155,7 +155,7 @@ func TestDrainWhileARouterOpensIsInItsFirstReport(t *testing.T) {
 
 			ctx, cancel := context.WithTimeout(t.Context(), shortPeriod)
 			defer cancel()
-			require.NoError(t, r.Run(ctx))
+			require.NoError(t, r.Execute(ctx))
 			keys, err := reports.NewKeyring(cfg.Keys...)
 			require.NoError(t, err)
 			first, err := reports.ParseReport(<-socket.sent, keys)

@@ -53,7 +53,7 @@ type Owner struct {
 	IsStandalone func() bool
 }
 
-// components are what a Router runs and the loop sets up. They are set once, and each guards its own state. Only these
+// components are what a Run starts and the loop sets up. They are set once, and each guards its own state. Only these
 // two have them all: any other type has fields for the ones that it uses.
 type components struct {
 	firstSpec   *spec.Spec // for the fields that Reconfigure cannot change
@@ -84,15 +84,15 @@ func (c *components) connectionsSurvive() bool {
 	return c.parts.Pinned
 }
 
-// New returns a router on these devices and sockets. It starts nothing: call Run next, which closes the parts. If New
+// New returns a router on these devices and sockets. It starts nothing: call Execute next, which closes the parts. If New
 // fails, it closes them itself.
-func New(sp *spec.Spec, parts platform.Parts, owner Owner) (*Router, error) {
+func New(sp *spec.Spec, parts platform.Parts, owner Owner) (*Run, error) {
 	c, _, err := assemble(sp, parts, owner)
 	return c, err
 }
 
 // assemble does the work of New. It also returns the loop, which only tests may keep.
-func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Router, _ *loop, err error) {
+func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Run, _ *loop, err error) {
 	closeIfFailed := func(part io.Closer) {
 		if c == nil { // A function of the program may also have panicked. The next attempt needs the TUN and the ports.
 			err = errors.Join(err, part.Close())
@@ -140,7 +140,7 @@ func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Router, _ *l
 	if err := l.prepare(); err != nil {
 		return nil, nil, err
 	}
-	c = &Router{
+	c = &Run{
 		components:   shared,
 		commander:    commander{commands: l.commands, ending: l.ending},
 		followDrains: l.followDrains,

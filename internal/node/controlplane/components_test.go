@@ -49,12 +49,12 @@ func singleNodeParts() (node.Config, platform.Parts) {
 }
 
 // newRouter returns a router for a node's configuration, which has yet to run.
-func newRouter(cfg node.Config, parts platform.Parts) (*controlplane.ManualRouter, error) {
+func newRouter(cfg node.Config, parts platform.Parts) (*controlplane.ManualRun, error) {
 	sp, err := door.Source(cfg)(nil)
 	if err != nil {
 		return nil, err
 	}
-	return controlplane.NewRouter(*sp, parts)
+	return controlplane.NewRun(*sp, parts)
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.
@@ -63,7 +63,7 @@ func TestEngineCountsWithoutAKernel(t *testing.T) {
 	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP, Port: 53})
 	n, err := newRouter(cfg, host)
 	require.NoError(t, err)
-	t.Cleanup(func() { _ = n.Run(t.Context()) }) // the context is done, so Run only releases the router
+	t.Cleanup(func() { _ = n.Execute(t.Context()) }) // the context is done, so Execute only releases the router
 	client, web := netip.MustParseAddrPort("203.0.113.1:9"), netip.AddrPortFrom(cfg.Addr, 80)
 	serves := func(pkts ...[]byte) (services []string) {
 		for _, b := range pkts {
@@ -143,7 +143,7 @@ func TestEndedRouterChangesNothing(t *testing.T) {
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.NoError(t, n.Run(ctx))
+	require.NoError(t, n.Execute(ctx))
 	require.Equal(t, 1, kernel.closed)
 	kernel.changed, cfg.Services[0].Port = 0, 81
 	require.ErrorContains(t, n.Reconfigure(*door.Draft(cfg)), "the router has ended")
@@ -198,7 +198,7 @@ func TestPeersWithoutReportsAreLogged(t *testing.T) {
 		require.NoError(t, err)
 		done := make(chan error)
 		ctx, cancel := context.WithCancel(t.Context())
-		go func() { done <- n.Run(ctx) }()
+		go func() { done <- n.Execute(ctx) }()
 		<-time.After(9 * time.Second)
 		early := log.String()
 		<-time.After(time.Minute)

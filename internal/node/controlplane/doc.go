@@ -1,7 +1,7 @@
 // Package controlplane steers one run of a host's router. Package supervisor gives it a specification and the
 // parts of a machine, and starts the next run if this one fails.
 //
-//	Router (router.go)        starts the goroutines, sends commands, and stops (Router.stop)
+//	Run (run.go)              starts the goroutines, sends commands, and stops (Run.stop)
 //	├ components              engine, load table, prober and so on; each guards its own state
 //	├ loopState               what the loop has published, with the specification; only the loop can replace it
 //	├ responder               serves the calls of peers

@@ -16,10 +16,10 @@ import (
 	"github.com/carom-dpr/carom/internal/util/callback"
 )
 
-// A ManualRouter is one run of a host's router, for tests that decide themselves when it runs. While it does not, they may call
+// A ManualRun is one run of a host's router, for tests that decide themselves when it runs. While it does not, they may call
 // its loop.
-type ManualRouter struct {
-	*Router
+type ManualRun struct {
+	*Run
 	loop *loop
 }
 
@@ -29,36 +29,36 @@ func newOwner() Owner {
 	return Owner{ProgramCalls: new(callback.Watch), Drains: &none, PeerNames: new(resolve.Cache), IsStandalone: func() bool { return false }}
 }
 
-// NewRouter returns a router on the parts, which has yet to run.
-func NewRouter(given spec.Spec, parts platform.Parts) (*ManualRouter, error) {
+// NewRun returns a router on the parts, which has yet to run.
+func NewRun(given spec.Spec, parts platform.Parts) (*ManualRun, error) {
 	c, l, err := assemble(spectest.Complete(given), parts, newOwner())
-	return &ManualRouter{Router: c, loop: l}, err
+	return &ManualRun{Run: c, loop: l}, err
 }
 
-// Run runs the router until ctx is done, or a part fails.
-func (c *ManualRouter) Run(ctx context.Context) error { return c.Router.Run(ctx, nil) }
+// Execute runs the router until ctx is done, or a part fails.
+func (c *ManualRun) Execute(ctx context.Context) error { return c.Run.Execute(ctx, nil) }
 
 // A replaceableSystem lets a test exchange the double under a router, all of whose parts have got it already.
 type replaceableSystem struct{ datapathtest.System }
 
 // useSystem replaces the datapath and the network of a stub's router.
-func (c *ManualRouter) useSystem(s datapathtest.System) {
+func (c *ManualRun) useSystem(s datapathtest.System) {
 	c.parts.Datapath.(*replaceableSystem).System = s
 }
 
 // drain changes the drains of a router that does not run.
-func (c *ManualRouter) drain(next status.Drains) {
+func (c *ManualRun) drain(next status.Drains) {
 	c.loop.owner.Drains.(*atomic.Pointer[status.Drains]).Store(&next)
 	c.loop.followDrains()
 }
 
 // DrainUnnoticed changes the drains, and sends no command.
-func (c *ManualRouter) DrainUnnoticed(what status.Drain) {
+func (c *ManualRun) DrainUnnoticed(what status.Drain) {
 	c.loop.owner.Drains.(*atomic.Pointer[status.Drains]).Store(&status.Drains{Drain: what})
 }
 
 // DelayLoop lets the loop's goroutine begin late, as on a busy machine.
-func (c *ManualRouter) DelayLoop(d time.Duration) {
+func (c *ManualRun) DelayLoop(d time.Duration) {
 	run := c.runLoop
 	c.runLoop = func(ctx context.Context, workersEnded <-chan struct{}) error {
 		time.Sleep(d)
@@ -67,31 +67,31 @@ func (c *ManualRouter) DelayLoop(d time.Duration) {
 }
 
 // Engine returns the node's engine.
-func (c *ManualRouter) Engine() *dpr.Engine { return c.engine }
+func (c *ManualRun) Engine() *dpr.Engine { return c.engine }
 
 // Refresh returns when the engine acts on all that Status has shown.
-func (c *ManualRouter) Refresh() {
+func (c *ManualRun) Refresh() {
 	if err := c.refresh(); err != nil {
 		panic(err)
 	}
 }
 
 // refresh does the part of a round that needs no running loop.
-func (c *ManualRouter) refresh() error {
+func (c *ManualRun) refresh() error {
 	c.loop.step(nil)
 	defer c.loop.updatePickers()
 	return c.loop.wire(wiring.Routes)
 }
 
 // next returns the specification that replaces the router's present one.
-func (c *ManualRouter) next(given spec.Spec) *spec.Spec {
+func (c *ManualRun) next(given spec.Spec) *spec.Spec {
 	sp := spectest.Complete(given)
 	sp.Inherit(c.state.Load().spec)
 	return sp
 }
 
 // Reload is Reconfigure for a router that does not run.
-func (c *ManualRouter) Reload(given spec.Spec) error {
+func (c *ManualRun) Reload(given spec.Spec) error {
 	sp := c.next(given)
 	if err := c.validateReplacements(c.state.Load(), sp); err != nil {
 		return err
@@ -100,4 +100,4 @@ func (c *ManualRouter) Reload(given spec.Spec) error {
 }
 
 // Reconfigure changes the specification of a router that runs, or has run.
-func (c *ManualRouter) Reconfigure(given spec.Spec) error { return c.Router.Reconfigure(c.next(given)) }
+func (c *ManualRun) Reconfigure(given spec.Spec) error { return c.Run.Reconfigure(c.next(given)) }

@@ -111,7 +111,7 @@ type fleetHost struct {
 
 	hasPinged atomic.Bool
 
-	router *controlplane.ManualRouter // nil while none runs
+	router *controlplane.ManualRun // nil while none runs
 	stop   func()
 
 	mu      sync.Mutex
@@ -179,7 +179,7 @@ func (h *fleetHost) startRouter() {
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		if err := router.Run(ctx); err != nil {
+		if err := router.Execute(ctx); err != nil {
 			h.fleet.t.Errorf("the router of %s: %v", h.id, err)
 		}
 	}()

@@ -269,7 +269,7 @@ func runScript(t *testing.T, script []byte) {
 		channel = nil // it has no name
 	}
 	var running sync.WaitGroup
-	running.Go(func() { require.NoError(t, n.Run(ctx)) })
+	running.Go(func() { require.NoError(t, n.Execute(ctx)) })
 	if channel != nil {
 		running.Go(func() { _ = channel.Run(ctx) })
 		defer channel.Close()

@@ -18,25 +18,25 @@ import (
 const pathInspect = "/inspect"
 
 // Members implements inspect.Source.
-func (r *Router) Members() []reports.Member {
+func (r *Run) Members() []reports.Member {
 	return r.table.Members(time.Now())
 }
 
 // Call implements inspect.Source.
-func (r *Router) Call(ctx context.Context, host, path string, request, response any) error {
+func (r *Run) Call(ctx context.Context, host, path string, request, response any) error {
 	return r.callProgram(ctx, host, pathInspect+path, request, response)
 }
 
 // CollectChoices implements inspect.Source.
-func (r *Router) CollectChoices() { r.engine.Control().CollectChoices(time.Now()) }
+func (r *Run) CollectChoices() { r.engine.Control().CollectChoices(time.Now()) }
 
 // HashFlow implements inspect.Source.
-func (r *Router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+func (r *Run) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return r.engine.Control().Placement.Hash(proto, key)
 }
 
 // BoundTo implements inspect.Source.
-func (r *Router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
+func (r *Run) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (id string, isBound bool) {
 	key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
 	if host, found := r.engine.Control().Bindings.Find(proto, key, time.Now()); found {
 		return cmp.Or(host.ID, r.firstSpec.ID), true
@@ -45,7 +45,7 @@ func (r *Router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Addr
 }
 
 // IsDirect implements inspect.Source.
-func (r *Router) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
+func (r *Run) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
 	balancesPeers := slices.ContainsFunc(r.state.Load().spec.Services, func(s spec.Service) bool {
 		return s.Name == service && s.BalancePeers
 	})
@@ -55,7 +55,7 @@ func (r *Router) IsDirect(service string, client netip.Addr) (isListed, isPeer b
 }
 
 // Ping implements inspect.Source.
-func (r *Router) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
+func (r *Run) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 	pinging, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	responded, refused := r.channel.Ping(pinging, node)
@@ -72,6 +72,6 @@ func (r *Router) Ping(ctx context.Context, node netip.AddrPort) doctor.Reply {
 }
 
 // IsIsolated implements inspect.Source.
-func (r *Router) IsIsolated(ctx context.Context) bool {
+func (r *Run) IsIsolated(ctx context.Context) bool {
 	return r.parts.Network.IsIsolated(ctx)
 }

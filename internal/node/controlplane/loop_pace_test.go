@@ -18,7 +18,7 @@ import (
 
 // A command must not wait for the pause between two rounds, and an event must not end it.
 func TestPauseTakesCommandsAndNothingElse(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		began := time.Now()
 		n.loop.mayRoundAt = began.Add(time.Second)
 		lastRound := func() time.Time { return n.state.Load().cluster.Now }
@@ -40,7 +40,7 @@ func TestPauseTakesCommandsAndNothingElse(t *testing.T) {
 
 // Commands build pickers, too. But only rounds learn of failed peers, so commands must not hide that these have stopped.
 func TestCommandsDoNotHideThatTheRoundsHaveStopped(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp := *n.firstSpec
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Policy: alwaysThePeer}}
 		require.NoError(t, n.Reload(sp))

@@ -20,7 +20,7 @@ import (
 
 func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
 	for _, step := range []string{"check", "apply"} {
-		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 			k, sp, policy := new(failingSystem), *n.firstSpec, new(spyPolicy)
 			n.useSystem(k)
 			sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53), Policy: policy}}
@@ -40,7 +40,7 @@ func TestRefusedReloadLeavesBalancingAsItWas(t *testing.T) {
 
 // The next router trusts the endpoints of the checkpoint, and learns the UDP sessions at all others.
 func TestReloadRewritesTheCheckpoint(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		k, sp := new(failingSystem), *n.firstSpec
 		n.useSystem(k)
 		n.parts.Pinned = true
@@ -83,7 +83,7 @@ func (w watchedSystem) Apply(s datapath.State) error { return w.apply(s) }
 // The responder and the status read the state while the loop reloads.
 func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 	for _, refusal := range []error{nil, errors.New("map is full")} {
-		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 			before, after := spectest.Addrs("192.0.2.1"), spectest.Addrs("192.0.2.7")
 			n.useSystem(watchedSystem{apply: func(s datapath.State) error {
 				require.Equal(t, before, n.state.Load().own.Addrs())
@@ -110,7 +110,7 @@ func TestReloadShowsNothingBeforeItIsAccepted(t *testing.T) {
 
 // The server may have sessions at a UDP port that a reload adds. The service's old picker must never see their datagrams.
 func TestReloadStopsThePickerBeforeItAddsAUDPPort(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		verdictAt := func(port uint16) dpr.Verdict {
 			return n.process(dprtest.UDP(spectest.AddrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(n.firstSpec.Addr, port), dprtest.Options{}))
 		}
@@ -140,7 +140,7 @@ func (slowLister) ServedFlows(_, _ []netip.Addr) ([]dpr.Flow, error) {
 }
 
 func TestLoopGoesOnWhileAReloadListsTheFlows(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		n.useSystem(slowLister{})
 		serveCommands(t, n)
 		sp := *n.firstSpec
@@ -156,7 +156,7 @@ func TestLoopGoesOnWhileAReloadListsTheFlows(t *testing.T) {
 }
 
 func TestOnlyItsOwnConnectionsKeepAPortInItsService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp := *n.firstSpec
 		sp.Services = []spec.Service{{Name: "web", Ports: append(spectest.Ports(80, 80), spectest.Ports(8080, 8080)...)}}
 		require.NoError(t, n.Reload(sp))
@@ -171,7 +171,7 @@ func TestOnlyItsOwnConnectionsKeepAPortInItsService(t *testing.T) {
 
 // The peers still bind the clients that one service has just made direct, even if another had them in its list.
 func TestDirectClientsMoveToAnotherService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp, monitors := *n.firstSpec, []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
 		reload := func(ofWeb, ofMail []netip.Prefix) time.Time {
 			time.Sleep(time.Second)

@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// This file has the loop's share of a stop. Router.stop has the order of all steps.
+// This file has the loop's share of a stop. Run.stop has the order of all steps.
 
 // beginClose finds the servers that end with this router, and reports them to the peers as unhealthy. It also decides whether
 // the router resets its redirected connections. A router that has failed never does, since the node may start the next.

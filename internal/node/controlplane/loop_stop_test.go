@@ -17,7 +17,7 @@ import (
 )
 
 // awaitPeer lets the peer of withPeer report a service until it may get flows, and ends this host's joining.
-func awaitPeer(t *testing.T, n *ManualRouter, service string) {
+func awaitPeer(t *testing.T, n *ManualRun, service string) {
 	b := n.state.Load().applied.Peers["b"]
 	report := reports.Report{ID: "b", Incarnation: 1, Weight: 1, Node: b.Node, Frontends: b.Frontends}
 	report.Services = []reports.ServiceReport{{ID: reports.HashService(service), Healthy: true, Weight: 1, Frontends: b.Frontends}}
@@ -32,7 +32,7 @@ func awaitPeer(t *testing.T, n *ManualRouter, service string) {
 
 // The peers avoid a host from its last report on. Its router must do the same, or a new client that dials both gets two hosts.
 func TestLastPickersSendNewStickyClientsToPeers(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp, policy := *n.firstSpec, new(spyPolicy)
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: policy}}
 		require.NoError(t, n.Reload(sp))
@@ -49,7 +49,7 @@ func TestLastPickersSendNewStickyClientsToPeers(t *testing.T) {
 
 // Gossip may take seconds to leave, and the router places flows meanwhile.
 func TestLastPickersOutlastASlowStop(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp := *n.firstSpec
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute, Policy: alwaysThePeer}}
 		require.NoError(t, n.Reload(sp))
@@ -68,9 +68,9 @@ func TestLastPickersOutlastASlowStop(t *testing.T) {
 
 // A router that has reset its connections forgets its peers. They must still learn of the clients that its last packets bind.
 func TestPeersGetTheBindingsOfTheLastPackets(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, a *ManualRun, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
-		for _, n := range []*ManualRouter{a, b} {
+		for _, n := range []*ManualRun{a, b} {
 			sp := *n.firstSpec
 			sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Persistence: time.Minute}}
 			require.NoError(t, n.Reload(sp))

@@ -41,7 +41,7 @@ import (
 // A fixture is the kernel, the network and the log of host a, and its only peer b, which the test plays.
 type fixture struct {
 	datapathtest.Idle
-	n    *ManualRouter
+	n    *ManualRun
 	stop func()
 
 	mu sync.Mutex
@@ -185,7 +185,7 @@ func (s *fixture) start(t *testing.T, edit func(*spec.Spec)) {
 	if edit != nil {
 		edit(&sp)
 	}
-	n, err := NewRouter(sp, platform.Parts{
+	n, err := NewRun(sp, platform.Parts{
 		Datapath: s, Network: s,
 		Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{datapathtest.NewNullDevice()}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: s.dial, Pinned: true,
@@ -199,7 +199,7 @@ func (s *fixture) start(t *testing.T, edit func(*spec.Spec)) {
 }
 
 // report sends b's reports while its router runs.
-func (s *fixture) report(ctx context.Context, to *ManualRouter) {
+func (s *fixture) report(ctx context.Context, to *ManualRun) {
 	for ; ctx.Err() == nil; cadence.Sleep(ctx, to.firstSpec.Period) {
 		s.mu.Lock()
 		s.seq++
@@ -479,7 +479,7 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 }
 
 func TestReportsNeedVerifying(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, a *ManualRun, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
 		verify := func(id string, incarnation uint64) []bool {
 			host := reports.Member{ID: id, Node: a.state.Load().applied.Peers["b"].Node}
@@ -545,7 +545,7 @@ func withManyPeers(t testing.TB, peers int) (report func(), jobs map[string]func
 	sp.Addr = netip.MustParseAddr("198.18.0.1")
 	sp.Peers = []string{caller.String()}
 	sp.Logger = slog.New(slog.DiscardHandler)
-	n, err := NewRouter(sp, platform.Parts{DatapathKind: spec.BPF,
+	n, err := NewRun(sp, platform.Parts{DatapathKind: spec.BPF,
 		Datapath: datapathtest.Idle{}, Network: datapathtest.Idle{},
 		Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{datapathtest.NewNullDevice()}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },

@@ -86,7 +86,7 @@ func (stubTunnel) Stats() gue.Stats {
 	return gue.Stats{Sent: 1, Dropped: map[string]uint64{"short": 2}}
 }
 
-func (s *stub) node(t *testing.T) *ManualRouter { return s.nodeWith(t, spectest.Host()) }
+func (s *stub) node(t *testing.T) *ManualRun { return s.nodeWith(t, spectest.Host()) }
 
 func (s *stub) parts() platform.Parts {
 	system := &replaceableSystem{s}
@@ -103,20 +103,20 @@ func (s *stub) parts() platform.Parts {
 	}
 }
 
-func (s *stub) nodeWith(t *testing.T, sp spec.Spec) *ManualRouter {
+func (s *stub) nodeWith(t *testing.T, sp spec.Spec) *ManualRun {
 	sp.Logger, sp.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1<<14
-	n, err := NewRouter(sp, s.parts())
+	n, err := NewRun(sp, s.parts())
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })
 	return n
 }
 
 // withPeer runs a test, on a fake clock, with a node "a" that has one peer, "b".
-func withPeer(t *testing.T, test func(*testing.T, *ManualRouter, *stub)) {
+func withPeer(t *testing.T, test func(*testing.T, *ManualRun, *stub)) {
 	new(stub).withPeer(t, spectest.Host(), test)
 }
 
-func (s *stub) withPeer(t *testing.T, sp spec.Spec, test func(*testing.T, *ManualRouter, *stub)) {
+func (s *stub) withPeer(t *testing.T, sp spec.Spec, test func(*testing.T, *ManualRun, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := s.nodeWith(t, sp)
 		require.NoError(t, n.table.ReceiveVerified(reports.Report{
@@ -130,13 +130,13 @@ func (s *stub) withPeer(t *testing.T, sp spec.Spec, test func(*testing.T, *Manua
 }
 
 // join ends the joining of a router that does not run.
-func join(n *ManualRouter) {
+func join(n *ManualRun) {
 	n.loop.publish(func(st *loopState) { st.joining = false })
 	n.table.SetState(n.state.Load().reportedState())
 }
 
 // serveCommands lets a router that does not run take commands, until the test ends.
-func serveCommands(t *testing.T, n *ManualRouter) {
+func serveCommands(t *testing.T, n *ManualRun) {
 	runUntilEnd(t, func(ctx context.Context) error { n.loop.pause(ctx, 24*time.Hour); return nil })
 }
 
@@ -146,14 +146,14 @@ var alwaysThePeer = lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
 })
 
 // process gives the engine a client's packet.
-func (c *ManualRouter) process(data []byte) dpr.Verdict {
+func (c *ManualRun) process(data []byte) dpr.Verdict {
 	pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
 	c.engine.Process(pkts, time.Now())
 	return pkts[0].Verdict
 }
 
 // addRedirectedFlow makes an established connection that "b" serves.
-func addRedirectedFlow(n *ManualRouter, client string) control.FlowQuery {
+func addRedirectedFlow(n *ManualRun, client string) control.FlowQuery {
 	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), FlowKey: dpr.FlowKey{Client: spectest.AddrPorts(client)[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}}
 	n.engine.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: "b"}, time.Now())
 	return q
@@ -164,10 +164,10 @@ func TestStatusHasTheWarningsAboutLRO(t *testing.T) {
 	require.Equal(t, s.lro, s.node(t).Status().LROWarnings)
 }
 
-// A round may notice before the packet loop that the TUN is gone. Run gives that reason, and nothing is tried again.
+// A round may notice before the packet loop that the TUN is gone. Execute gives that reason, and nothing is tried again.
 func TestRoundLeavesAClosedDeviceToRun(t *testing.T) {
 	for failure, isLogged := range map[error]bool{os.ErrClosed: false, os.ErrPermission: true} {
-		withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 			s.err = failure
 			s.mtu = 1400 // so that the round applies its state
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -191,7 +191,7 @@ func TestDrainBeforeRun(t *testing.T) {
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		for path, want := range map[int]int{9000: 9000, 132: 132, 131: 1500} { // A route below 132 bytes is unusable.
 			s.mtu = path
 			n.Refresh()
@@ -215,14 +215,14 @@ func TestMTUsFollowThePath(t *testing.T) {
 func TestTheLinkNeedsNoTunnelHeader(t *testing.T) {
 	sp := spectest.Host()
 	sp.NoPathCheck = true
-	(&stub{kind: spec.BPF, mtu: 1400}).withPeer(t, sp, func(t *testing.T, n *ManualRouter, s *stub) {
+	(&stub{kind: spec.BPF, mtu: 1400}).withPeer(t, sp, func(t *testing.T, n *ManualRun, s *stub) {
 		require.Equal(t, 1400, s.peers[0].MTU)
 		require.Equal(t, 1400, n.Status().MTU["b"])
 	})
 }
 
 func TestRemovedServiceStaysForItsConnections(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		sp := spectest.Host()
 		sp.MaxFlows, sp.Services = n.firstSpec.MaxFlows, []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
 		var live atomic.Int32
@@ -251,7 +251,7 @@ type countingKernel struct {
 func (k countingKernel) Sockets(string) control.Sockets { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp, b, at := *n.firstSpec, n.state.Load().applied.Peers["b"], spectest.AddrPorts("203.0.113.1:1", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
@@ -272,7 +272,7 @@ func (keylessTunnel) SetKeys(...string) error { return errors.ErrUnsupported }
 
 // The parts have checks of their own, which Validate may fail to anticipate.
 func TestErrorsOfPartsArePassedOn(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		for want, spoil := range map[string]func(*spec.Spec){
 			"appears twice": func(sp *spec.Spec) { sp.Services = slices.Repeat(sp.Services, 2) },
 			"Timeouts":      func(sp *spec.Spec) { sp.Timeouts.Closing = -1 },

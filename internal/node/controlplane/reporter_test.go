@@ -35,7 +35,7 @@ func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 }
 
 // configure makes k the kernel of a node, whose service gets the addresses.
-func (k *multihomed) configure(t *testing.T, n *ManualRouter, addrs ...string) *multihomed {
+func (k *multihomed) configure(t *testing.T, n *ManualRun, addrs ...string) *multihomed {
 	sp := *n.firstSpec
 	n.useSystem(k)
 	sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80), Addrs: spectest.Addrs(addrs...)}}
@@ -90,7 +90,7 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 
 // Until its first check, only a server that is not strict counts as healthy.
 func TestStrictServerAwaitsItsFirstCheck(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		for _, strict := range []bool{false, true} {
 			n.state.Load().spec.Services[0].RefuseIfNoneHealthy = strict
 			n.monitor.SetServices(nil) // forgets the verdict

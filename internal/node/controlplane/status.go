@@ -26,9 +26,9 @@ import (
 // BriefStatus returns the part of the status that Node.Status needs: the hosts and the services. A Logger may call it, so
 // it must take no lock that is held during a reload or a log call. That excludes the datapath, the network, and the history
 // of the waits, which is locked while a Service.Load is stuck.
-func (r *Router) BriefStatus() status.Status { return r.briefStatus(r.state.Load()) }
+func (r *Run) BriefStatus() status.Status { return r.briefStatus(r.state.Load()) }
 
-func (r *Router) briefStatus(st *loopState) status.Status {
+func (r *Run) briefStatus(st *loopState) status.Status {
 	now := time.Now()
 	sp := st.spec
 	s := status.Status{
@@ -75,7 +75,7 @@ func (r *Router) briefStatus(st *loopState) status.Status {
 }
 
 // Status returns the full status.
-func (r *Router) Status() status.Status {
+func (r *Run) Status() status.Status {
 	st := r.state.Load()
 	sp := st.spec
 	s := r.briefStatus(st)
@@ -145,7 +145,7 @@ func (r *Router) Status() status.Status {
 
 // describeDryRun returns what this host has measured of a service in a dry run, or nil if the service is not in a dry
 // run.
-func (r *Router) describeDryRun(s *spec.Service, st *loopState) *status.DryRun {
+func (r *Run) describeDryRun(s *spec.Service, st *loopState) *status.DryRun {
 	if !choices.IsDryRun(s.Policy) {
 		return nil
 	}
@@ -220,14 +220,14 @@ func listUnheard(targets []netip.AddrPort, members []reports.Member, networks []
 }
 
 // Connections lists the flows that this host serves or has redirected, without the loop. On a busy host it takes a tenth of a second.
-func (r *Router) Connections() (iter.Seq[dpr.Flow], error) {
+func (r *Run) Connections() (iter.Seq[dpr.Flow], error) {
 	st := r.state.Load()
 	return r.flows.Connections(st.own, st.cluster.Peers)
 }
 
 // IsReady reports whether some service has an eligible peer. A router without services is ready once it has joined and
 // some peer is alive.
-func (r *Router) IsReady() bool {
+func (r *Run) IsReady() bool {
 	st := r.state.Load()
 	if len(st.WithPeer) > 0 {
 		return true
@@ -238,7 +238,7 @@ func (r *Router) IsReady() bool {
 }
 
 // ExplainUnready says why no peer is usable, and what to do.
-func (r *Router) ExplainUnready() string {
+func (r *Run) ExplainUnready() string {
 	st := r.state.Load()
 	sp := st.spec
 	const maxListed = 3

@@ -101,7 +101,7 @@ func (d diaryDevice) Read([]dpr.Packet) (int, error) {
 	return 0, os.ErrClosed
 }
 
-// Router.stop gives the reason for the place of each step.
+// Run.stop gives the reason for the place of each step.
 func TestOrderOfAStop(t *testing.T) {
 	// The resets and the transport do not wait for each other. The later steps wait for the slower one.
 	t.Run("slow transport", func(t *testing.T) { testOrderOfAStop(t, 0, "the connections are reset", "the transport ends") })

@@ -14,8 +14,8 @@ func (s *Supervisor) Inspector() *inspect.Inspector { return s.inspector }
 
 // findSource returns the router for the inspector, or why there is none.
 func (s *Supervisor) findSource() (inspect.Source, error) {
-	r, why := s.Router()
-	return inspectorSource{Router: r, owner: s}, why
+	r, why := s.CurrentRun()
+	return inspectorSource{Run: r, owner: s}, why
 }
 
 // startInspector runs the inspector until the node is closed.
@@ -29,7 +29,7 @@ func (s *Supervisor) startInspector() {
 
 // An inspectorSource is a router as the inspector sees it.
 type inspectorSource struct {
-	*controlplane.Router
+	*controlplane.Run
 	owner *Supervisor
 }
 

@@ -26,7 +26,7 @@ const (
 // runRouters runs one router after the other, and lets the host serve alone between them, until the node is closed.
 // With Config.RequireRouter, the first failure of a router stops the node instead. r and err are the result of the
 // first attempt to open a router.
-func (s *Supervisor) runRouters(r *controlplane.Router, err error) {
+func (s *Supervisor) runRouters(r *controlplane.Run, err error) {
 	defer s.finish()
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		if r != nil {
@@ -70,7 +70,7 @@ func (s *Supervisor) closeTUN() {
 
 // openRouter opens a router and makes it the node's, but does not run it. If this host's address was not found before,
 // it first looks again, and keeps the result.
-func (s *Supervisor) openRouter() (*controlplane.Router, error) {
+func (s *Supervisor) openRouter() (*controlplane.Run, error) {
 	s.changing.Lock()
 	defer s.changing.Unlock()
 	if old := s.spec.Load(); old.AddrErr != nil {
@@ -123,7 +123,7 @@ func (s *Supervisor) willRetry() bool { return s.hadRouter.Load() || s.wasBlocke
 
 // reopenRouter waits until the reason why there is no router may be gone, and tries again. It returns errLeft
 // if the node is closed first.
-func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Router, err error) {
+func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Run, err error) {
 	err = s.namespace.Do(func() (err error) {
 		switch {
 		case errors.Is(why, platform.ErrRouterRunning):
@@ -169,12 +169,12 @@ func (s *Supervisor) awaitOtherRouter() {
 
 // run runs a router until the node is closed. It returns an error only if the router fails before that, or panics. An
 // error from an orderly close goes to s.closeErr instead.
-func (s *Supervisor) run(r *controlplane.Router) error {
+func (s *Supervisor) run(r *controlplane.Run) error {
 	running, end := panics.WithCancel(context.Background())
 	var work panics.Group
 	var failure, closeErr error
 	work.Go(running, func() {
-		closeErr = r.Run(running, s.stopped.Done())
+		closeErr = r.Execute(running, s.stopped.Done())
 		hasEndedByItself := running.Err() == nil && s.stopped.Err() == nil
 		if hasEndedByItself {
 			failure = closeErr
@@ -206,7 +206,7 @@ func (s *Supervisor) serveAlone(why error) {
 	if errors.Is(why, platform.ErrRouterRunning) || platform.IsPortInUse(why) {
 		s.wasBlocked.Store(true)
 	}
-	if _, was := s.Router(); was != nil && was.Error() == why.Error() {
+	if _, was := s.CurrentRun(); was != nil && was.Error() == why.Error() {
 		return
 	}
 	s.setRouter(nil, why)
@@ -225,7 +225,7 @@ func (s *Supervisor) serveAlone(why error) {
 }
 
 // setRouter makes r the node's router, or records why it has none.
-func (s *Supervisor) setRouter(r *controlplane.Router, why error) {
+func (s *Supervisor) setRouter(r *controlplane.Run, why error) {
 	if r != nil {
 		s.table.Replace(r.Table())
 	}

@@ -67,7 +67,7 @@ type Supervisor struct {
 
 // A nodeState has a node's router, or says why the host serves alone. It is immutable.
 type nodeState struct {
-	router *controlplane.Router
+	router *controlplane.Run
 	alone  error
 }
 
@@ -127,8 +127,8 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	return s, nil
 }
 
-// Router returns the present router, or why the host serves alone. It never waits. The router may end at any time.
-func (s *Supervisor) Router() (*controlplane.Router, error) {
+// CurrentRun returns the present router, or why the host serves alone. It never waits. The router may end at any time.
+func (s *Supervisor) CurrentRun() (*controlplane.Run, error) {
 	state := s.state.Load()
 	return state.router, state.alone
 }
@@ -141,7 +141,7 @@ func (s *Supervisor) WaitReady(ctx context.Context) error {
 		defer cancel()
 	}
 	for {
-		switch r, why := s.Router(); {
+		switch r, why := s.CurrentRun(); {
 		case s.stopped.Err() != nil:
 			return context.Cause(s.stopped)
 		case r != nil && r.IsReady():
@@ -170,7 +170,7 @@ func (s *Supervisor) Reconfigure(source spec.Source) error {
 		if err != nil {
 			return err
 		}
-		if r, _ := s.Router(); r != nil {
+		if r, _ := s.CurrentRun(); r != nil {
 			if err := r.Reconfigure(sp); err != nil && err != controlplane.ErrEnded {
 				return err
 			}
@@ -211,7 +211,7 @@ func (s *Supervisor) changeDrains(change func(*status.Drains)) {
 	change(&next)
 	s.drains.Store(&next)
 	s.draining.Unlock()
-	if r, _ := s.Router(); r != nil {
+	if r, _ := s.CurrentRun(); r != nil {
 		r.FollowDrains()
 	}
 }

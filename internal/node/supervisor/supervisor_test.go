@@ -126,7 +126,7 @@ func withNode(t *testing.T, m *fakeMachine, sp *spec.Spec, test func(*testing.T,
 func whyAloneAfter(s *Supervisor, d time.Duration) error {
 	time.Sleep(d)
 	synctest.Wait()
-	_, alone := s.Router()
+	_, alone := s.CurrentRun()
 	return alone
 }
 
@@ -212,7 +212,7 @@ func TestPeersKeepTheirAddressesWithoutANameServer(t *testing.T) {
 		}
 		targets := func() []netip.Addr {
 			require.NoError(t, whyAloneAfter(s, time.Second))
-			r, _ := s.Router()
+			r, _ := s.CurrentRun()
 			return r.Status().Targets
 		}
 		require.NoError(t, s.Reconfigure(unchanged))

@@ -67,7 +67,7 @@ func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "at once"} {
-		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 			q, k, h, ended := &slowDevice{NullDevice: datapathtest.NewNullDevice()}, new(heartbeatCounter), &n.parts, false
 			n.useSystem(k)
 			h.Device, h.Tunnel, h.Reports, h.Listener = q, q, nil, dprtest.Listen(netip.AddrPort{})
@@ -77,7 +77,7 @@ func TestHowRunEnds(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
 			defer cancel()
 			addRedirectedFlow(n, "203.0.113.1:1")
-			err := n.Run(ctx)
+			err := n.Execute(ctx)
 			if end != "at once" {
 				require.Positive(t, k.beats.Load())
 			}
@@ -96,7 +96,7 @@ type spyPolicy struct{ last *lb.Snapshot }
 func (s *spyPolicy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
 
 func TestWhatPoliciesSee(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		policy, sp := new(spyPolicy), n.state.Load().spec
 		sp.Services[0].Policy = policy
 		n.loop.updatePickers()
@@ -127,14 +127,14 @@ func TestPoliciesGetNoPeerWhosePathIsUnprobed(t *testing.T) {
 	sp := spectest.Host()
 	policy := new(spyPolicy)
 	sp.Services[0].Policy = policy
-	(&stub{kind: spec.BPF}).withPeer(t, sp, func(t *testing.T, n *ManualRouter, _ *stub) {
+	(&stub{kind: spec.BPF}).withPeer(t, sp, func(t *testing.T, n *ManualRun, _ *stub) {
 		awaitPeer(t, n, "web")
 		require.NotZero(t, policy.last.Hosts[1].Flags&lb.Unhealthy)
 	})
 }
 
 func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		sp, reports := spectest.Host(), new(noReports)
 		sp.MaxFlows, sp.Services[0].Addrs, n.transport = n.firstSpec.MaxFlows, spectest.Addrs("2001:db8::1"), reports
 		require.NoError(t, n.Reload(sp), "the sources for NAT stay")
@@ -159,7 +159,7 @@ func (hook hookPolicy) Build(snap *lb.Snapshot) lb.Picker {
 // Final, which must bring in the backup.
 func TestLastReportDuringARoundBringsInNoBackup(t *testing.T) {
 	for _, final := range []bool{false, true} {
-		withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+		withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 			b := n.state.Load().applied.Peers["b"]
 			report := reports.Report{ID: "b", Incarnation: 1, Seq: 1, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}
 			receive := func() {
@@ -223,7 +223,7 @@ func (f *failingSystem) Apply(s datapath.State) error {
 }
 
 func TestKernelErrorsAreReported(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		k, sp, old := new(failingSystem), *n.firstSpec, n.state.Load().spec
 		n.useSystem(k)
 		sp.Services = []spec.Service{{Name: "mail", Ports: spectest.Ports(25, 25)}}
@@ -263,12 +263,12 @@ func TestACustomTransport(t *testing.T) {
 	parts := new(stub).parts()
 	idle := &slowDevice{NullDevice: datapathtest.NewNullDevice()}
 	parts.Device, parts.Tunnel, parts.Reports, parts.Listener = idle, idle, nil, dprtest.Listen(netip.AddrPort{})
-	_, err := NewRouter(*n.firstSpec, parts)
+	_, err := NewRun(*n.firstSpec, parts)
 	require.ErrorIs(t, err, io.EOF)
 }
 
 func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		healthy := func() bool { synctest.Wait(); return n.Status().Services["web"].Healthy }
 		require.True(t, healthy(), "until it is checked")
 		runUntilEnd(t, n.monitor.Run)
@@ -287,7 +287,7 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 }
 
 func TestWhatMayReplaceABusyService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		old, own := n.state.Load().spec, spectest.Addrs("192.0.2.1")
 		st := n.state.Load()
 		renamed := spec.Service{Name: "www", Proto: dpr.TCP, Ports: spectest.Ports(80, 80), Addrs: own}
@@ -330,7 +330,7 @@ func TestALongerPersistenceMustBeLearntAgain(t *testing.T) {
 }
 
 func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, s *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 		now := time.Now()
 		n.sendHeartbeat(now)
 		require.Zero(t, s.failOpens)
@@ -402,7 +402,7 @@ type pickyTransport struct{ noReports }
 func (*pickyTransport) SetSeeds([]string) error { return errors.ErrUnsupported }
 
 func TestRefusedPeersEndTheRouterAtOnce(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		n.transport = new(pickyTransport)
 		serveCommands(t, n)
 		began := time.Now()
@@ -412,7 +412,7 @@ func TestRefusedPeersEndTheRouterAtOnce(t *testing.T) {
 }
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *ManualRouter, _ *stub) {
+	withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 		join(n)
 		n.Refresh()
 		require.False(t, n.state.Load().Treatments["web"].NeedsRouter)

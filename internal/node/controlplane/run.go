@@ -22,24 +22,24 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// A Router is one run of a host's router. It starts and stops the goroutines, and passes the calls of the node on to the
+// A Run is one run of a host's router. It starts and stops the goroutines, and passes the calls of the node on to the
 // loop. Its methods may be called from several goroutines.
-type Router struct {
+type Run struct {
 	*components
 	commander
 	responder *responder
-	// A Router has no pointer to the loop. Only a command gets one, on the loop's goroutine.
+	// A Run has no pointer to the loop. Only a command gets one, on the loop's goroutine.
 	followDrains func()                                                        // the loop's, for the time before it runs
 	runLoop      func(ctx context.Context, workersEnded <-chan struct{}) error // loop.runAndLeave
-	// CloseParts closes the parts once, apart from the dialer. Run does that itself, unless a panic has left it stuck.
+	// CloseParts closes the parts once, apart from the dialer. Execute does that itself, unless a panic has left it stuck.
 	CloseParts func() error
 }
 
-// Run runs the router until closed is closed, a part fails or ctx is done; only the failure is an error. It returns when all
+// Execute runs the router until closed is closed, a part fails or ctx is done; only the failure is an error. It returns when all
 // goroutines have ended and all changes to the host are undone, except as Config.Pin says. Call it once.
 //
 // closed stands for Node.Close.
-func (r *Router) Run(ctx context.Context, closed <-chan struct{}) error {
+func (r *Run) Execute(ctx context.Context, closed <-chan struct{}) error {
 	// The last step of stop still calls the peers, so these two outlast it.
 	defer r.parts.CloseDialer()
 	defer r.channel.Close()
@@ -72,7 +72,7 @@ type goroutines struct {
 }
 
 // start starts all goroutines.
-func (r *Router) start(ctx context.Context) *goroutines {
+func (r *Run) start(ctx context.Context) *goroutines {
 	wanted, end := context.WithCancel(ctx)
 	working, cancel := context.WithCancelCause(wanted)
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
@@ -117,9 +117,9 @@ func (r *Router) start(ctx context.Context) *goroutines {
 	return g
 }
 
-// stop ends a router. isClosed is false if a part has failed, or the context of Run is done. carom takes no part in a server's
+// stop ends a router. isClosed is false if a part has failed, or the context of Execute is done. carom takes no part in a server's
 // stop, so no step waits for a connection to end. TestOrderOfAStop pins the order of the steps.
-func (r *Router) stop(g *goroutines, isClosed bool) error {
+func (r *Run) stop(g *goroutines, isClosed bool) error {
 	// 1. Tell the peers which servers end with this program, since the health checks would be too late. This needs the loop
 	// and the transport. The mark comes before the command, since the loop may be waiting for the stuck functions of all
 	// services in turn.
@@ -211,7 +211,7 @@ func (c commander) tell(command func(*loop)) {
 
 // Reconfigure replaces the specification, or leaves the old one in effect. It does the slow work on the caller's goroutine:
 // it looks up the peers' names, and reads the flows. Only then does it stop the loop.
-func (r *Router) Reconfigure(sp *spec.Spec) error {
+func (r *Run) Reconfigure(sp *spec.Spec) error {
 	if err := sp.FindObstacle(); err != nil {
 		return err
 	}
@@ -223,10 +223,10 @@ func (r *Router) Reconfigure(sp *spec.Spec) error {
 }
 
 // FollowDrains returns when the latest of Owner.Drains hold, or the router has begun to end.
-func (r *Router) FollowDrains() { r.tell((*loop).followDrains) }
+func (r *Run) FollowDrains() { r.tell((*loop).followDrains) }
 
 // Forget has the loop retire a peer that no longer reports. It waits for a busy loop for at most cluster.SyncPatience.
-func (r *Router) Forget(host string) error {
+func (r *Run) Forget(host string) error {
 	if host == r.firstSpec.ID {
 		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
 	}
@@ -243,16 +243,16 @@ func (r *Router) Forget(host string) error {
 }
 
 // Table returns the load table.
-func (r *Router) Table() *reports.Table { return r.table }
+func (r *Run) Table() *reports.Table { return r.table }
 
 // CallHandler calls the Config.Handler of the host with an ID.
-func (r *Router) CallHandler(ctx context.Context, host, path string, request, response any) error {
+func (r *Run) CallHandler(ctx context.Context, host, path string, request, response any) error {
 	return r.callProgram(ctx, host, pathHandler+path, request, response)
 }
 
 // callProgram makes an RPC to the host with an ID, in rpc.ProgramLane, so that it never delays the router's own calls.
 // It fails if that host is unknown or sends no reports.
-func (r *Router) callProgram(ctx context.Context, host, path string, request, response any) error {
+func (r *Run) callProgram(ctx context.Context, host, path string, request, response any) error {
 	addr := r.table.NodeAddr(host)
 	if !addr.IsValid() && r.state.Load().cluster.Peer(host) != nil {
 		return fmt.Errorf("node: host %q sends no reports: start its router", host)
@@ -265,7 +265,7 @@ func (r *Router) callProgram(ctx context.Context, host, path string, request, re
 
 // followHealth tells the peers of each change in the results of the health checks, until ctx is done. It sends a command,
 // since a result must not wait for the loop's next round.
-func (r *Router) followHealth(ctx context.Context) error {
+func (r *Run) followHealth(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -277,7 +277,7 @@ func (r *Router) followHealth(ctx context.Context) error {
 }
 
 // followPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
-func (r *Router) followPeerNames(ctx context.Context) error {
+func (r *Run) followPeerNames(ctx context.Context) error {
 	for {
 		platform.ResolvePeerNames(ctx, r.state.Load().spec, r.owner.PeerNames, resolve.Interval)
 		err := r.do(ctx, func(l *loop) error {
@@ -292,12 +292,12 @@ func (r *Router) followPeerNames(ctx context.Context) error {
 }
 
 // watchPicks logs a policy's Pick that is stuck, until ctx is done.
-func (r *Router) watchPicks(ctx context.Context) error {
+func (r *Run) watchPicks(ctx context.Context) error {
 	return r.deadlines.WatchPicks(ctx, func() *spec.Spec { return r.state.Load().spec })
 }
 
 // sampleResources measures the host's resources until ctx is done.
-func (r *Router) sampleResources(ctx context.Context) error {
+func (r *Run) sampleResources(ctx context.Context) error {
 	if r.firstSpec.Resources == nil {
 		return nil
 	}
@@ -309,9 +309,9 @@ func (r *Router) sampleResources(ctx context.Context) error {
 	return err
 }
 
-// runPacketLoop is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
+// runPacketLoop is the packet loop. It moves packets until a device is closed. It always returns an error, which Execute ignores
 // if it has closed the device itself.
-func (r *Router) runPacketLoop(ctx context.Context) error {
+func (r *Run) runPacketLoop(ctx context.Context) error {
 	packets := &dpr.Router{
 		Engine:    r.engine,
 		Stack:     stack{Device: r.prober.Filter(r.parts.Device), lag: r.lag, datapath: r.parts.Datapath},
@@ -333,7 +333,7 @@ func (r *Router) runPacketLoop(ctx context.Context) error {
 // rebuilt the pickers for too long, it first replaces them with policies.Stay, since they would go on choosing peers
 // that have failed meanwhile. It must not stop the heartbeat instead: in user space, existing flows need the engine,
 // too.
-func (r *Router) sendHeartbeat(now time.Time) {
+func (r *Run) sendHeartbeat(now time.Time) {
 	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
 	const slack = time.Second
 	st := r.state.Load()
