@@ -224,7 +224,7 @@ func (f *fleet) perform(h *fleetHost, request cluster.Request) {
 				peer.post(0, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords}, Records: records})
 			}
 		}
-	case cluster.ProbeAddrs:
+	case cluster.SolicitAddrs:
 		if f.countStandbys(peer) == 0 {
 			e.FreeAddrs = request.Addrs
 		}

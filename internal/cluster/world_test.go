@@ -224,15 +224,15 @@ func (h *host) repliesFor(owner *host) bool {
 	return h.on && h == owner || h.runs() && (h.router.announced&^h.router.yielded).has(owner.n)
 }
 
-// isAddrInUse reports whether another machine replies when a host probes an owner's address.
-func (w *world) isAddrInUse(prober, owner *host) bool {
-	inUse := owner.stranger && linked(prober, owner) ||
-		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != prober && o.repliesFor(owner) && linked(prober, o) })
+// isAddrInUse reports whether another machine replies when a host solicits an owner's address.
+func (w *world) isAddrInUse(sender, owner *host) bool {
+	inUse := owner.stranger && linked(sender, owner) ||
+		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != sender && o.repliesFor(owner) && linked(sender, o) })
 	if !inUse || w.routed {
 		return false
 	}
-	firstIsLost := w.losesExchange(prober, owner)
-	return !firstIsLost || !w.losesExchange(prober, owner) // it probes twice
+	firstIsLost := w.losesExchange(sender, owner)
+	return !firstIsLost || !w.losesExchange(sender, owner) // it solicits twice
 }
 
 // announce tells the link that a host has an owner's address. Standbys that hear it yield.

@@ -52,8 +52,8 @@ func TestTakeoverNeedsProxyOrMove(t *testing.T) {
 
 var peerAddr = netip.MustParseAddr("192.0.2.2")
 
-// probeTime is how long it takes to find out whether a neighbour uses an address.
-const probeTime = 200 * time.Millisecond
+// solicitTime is how long it takes to find out whether a neighbour uses an address.
+const solicitTime = 200 * time.Millisecond
 
 // An occupiedLink is the network 192.0.2.0/24, on which a neighbour uses peerAddr.
 type occupiedLink struct{ network.NopStack }
@@ -66,12 +66,12 @@ func (occupiedLink) OnLinkPrefix(a netip.Addr) netip.Prefix {
 }
 
 func (occupiedLink) IsAddrInUse(_ context.Context, a netip.Addr) bool {
-	time.Sleep(probeTime)
+	time.Sleep(solicitTime)
 	return a == peerAddr
 }
 
 // A host that still uses one address is taken over only if it has evidently lost its node address. All
-// addresses are probed at once.
+// addresses are solicited at once.
 func TestHostThatKeepsAnAddress(t *testing.T) {
 	self := netip.MustParseAddrPort("192.0.2.1:6080")
 	own := &frontends.Own{Config: frontends.Config{Node: self, Services: []dpr.Service{{Addrs: []netip.Addr{self.Addr()}}}}}
@@ -89,11 +89,11 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 			owner := reports.Member{ID: "b", Node: node, Frontends: []netip.Addr{node.Addr(), peerAddr, unused}}
 			s := New(occupiedLink{}, func(context.Context, netip.Addr) error { return nil }, nil)
 			began := time.Now()
-			free, ownerIsUp := s.ProbeAddrs(t.Context(), own, owner)
+			free, ownerIsUp := s.SolicitAddrs(t.Context(), own, owner)
 			require.Equal(t, tt.isUp, ownerIsUp)
 			require.Contains(t, free, unused)
 			require.NotContains(t, free, peerAddr)
-			require.Equal(t, probeTime, time.Since(began))
+			require.Equal(t, solicitTime, time.Since(began))
 		})
 	}
 }

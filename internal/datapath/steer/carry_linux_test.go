@@ -101,8 +101,8 @@ func (r *testbed) isCarried(t *testing.T, c carriedTuple, flags dprtest.Flags) b
 	return carried != nil
 }
 
-// twinEngine returns an engine without a Carrier that has the two connections.
-func twinEngine(t *testing.T, a addrs, c carriedTuples) *dpr.Engine {
+// referenceEngine returns an engine without a Carrier that has the two connections.
+func referenceEngine(t *testing.T, a addrs, c carriedTuples) *dpr.Engine {
 	e, err := dpr.New(dpr.Config{MaxFlows: 64, Services: []dpr.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{a.own}}}})
 	require.NoError(t, err)
 	t.Cleanup(func() { e.Close() })
@@ -148,7 +148,7 @@ func TestKernelCarriesAsTheEngineWould(t *testing.T) {
 	r.setHeartbeats(t, setFresh, setAlive)
 	eachFamily(t, func(t *testing.T, a addrs) {
 		all := r.carry(t, a)
-		twin := twinEngine(t, a, all)
+		reference := referenceEngine(t, a, all)
 		random := rand.New(rand.NewPCG(1, 2))
 		for range 200 {
 			c := []carriedTuple{all.via, all.to, all.from}[random.IntN(3)]
@@ -172,7 +172,7 @@ func TestKernelCarriesAsTheEngineWould(t *testing.T) {
 			}
 			p := dpr.NewPackets(1, dpr.MaxPacket)
 			p[0].Len = copy(p[0].Buf[p[0].Off:], segment)
-			twin.Process(p, time.Now())
+			reference.Process(p, time.Now())
 			if headerLen > len(l4) { // the one difference; see isPredicted
 				require.Equal(t, dpr.Drop, p[0].Verdict)
 				continue

@@ -19,9 +19,9 @@ const (
 	// recheckInterval is how often this host solicits an address that it proxies. That finds an owner that does not
 	// announce itself.
 	recheckInterval = 3 * time.Second
-	// announceHoldDown is how long an address is not announced after another machine has probed for it. It covers the
-	// pauses of duplicate address detection (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an announcement would
-	// make fail.
+	// announceHoldDown is how long an address is not announced after another machine has begun duplicate address
+	// detection (DAD) for it. It covers the pauses of DAD (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an
+	// announcement would make fail.
 	announceHoldDown = 2500 * time.Millisecond
 	// ownerLookupTimeout is how long the owner of an address that was given up is looked for.
 	ownerLookupTimeout = 3 * retransTimer
@@ -40,11 +40,11 @@ const (
 
 // An entry is an address of another host that [Proxy.SetProxied] has named. Proxy.mu guards it.
 type entry struct {
-	state     entryState
-	unsent    int              // how many announcements are still to be made
-	lastProbe time.Time        // of another machine's duplicate address detection
-	owner     net.HardwareAddr // of the machine that has claimed the address
-	wake      chan struct{}    // ends the pause between two checks
+	state   entryState
+	unsent  int              // how many announcements are still to be made
+	lastDAD time.Time        // of another machine's duplicate address detection
+	owner   net.HardwareAddr // of the machine that has claimed the address
+	wake    chan struct{}    // ends the pause between two checks
 }
 
 // SetProxied replaces the set of addresses that this host proxies. It does not block: Run does the work.
@@ -171,7 +171,7 @@ func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 	}
 	e.state = active
 	switch {
-	case time.Since(e.lastProbe) < announceHoldDown:
+	case time.Since(e.lastDAD) < announceHoldDown:
 		return replyTimeout, nil // an owner is about to appear
 	case e.unsent == 0:
 		return recheckInterval, nil
@@ -188,7 +188,7 @@ func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 	s.mu.Lock()
 	owner := e.owner
-	probed := e.lastProbe
+	lastDAD := e.lastDAD
 	s.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, ownerLookupTimeout)
 	defer cancel()
@@ -196,7 +196,7 @@ func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 		owner, _ = s.Resolve(ctx, a) // it fails if nobody has the address
 	}
 	if a.Is6() { // an owner may use an address while it still checks it (RFC 4429), for a second
-		cadence.Sleep(ctx, time.Until(probed.Add(retransTimer+replyTimeout)))
+		cadence.Sleep(ctx, time.Until(lastDAD.Add(retransTimer+replyTimeout)))
 	}
 	if owner != nil {
 		_ = s.announce(a, owner) // neighbours that miss it solicit, sooner or later
@@ -205,7 +205,7 @@ func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 
 // handleSolicitation reports whether this host replies to an ARP request or neighbour solicitation. One without a
 // sender is duplicate address detection: an owner is coming, and would give its address up if it got a reply or an
-// announcement. That is no claim yet, since any tool may probe like that.
+// announcement. That is no claim yet, since any tool may solicit like that.
 func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -215,7 +215,7 @@ func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	}
 	delete(s.unusedSince, addr)
 	if e != nil {
-		e.lastProbe = time.Now()
+		e.lastDAD = time.Now()
 		cadence.Signal(e.wake)
 	}
 	return false

@@ -60,7 +60,7 @@ func TestReactionsToARP(t *testing.T) {
 		"own announcement":     {frame(request, own, addr, broadcast, addr), reaction{}},
 		"owner is this host":   {frame(reply, own, addr, broadcast, addr), reaction{}},
 		"own announcing reply": {frame(reply, own, addr, own, addr), reaction{}},
-		"probe":                {frame(request, otherMAC, netip.IPv4Unspecified(), broadcast, addr), reaction{}},
+		"DAD":                  {frame(request, otherMAC, netip.IPv4Unspecified(), broadcast, addr), reaction{}},
 		"request of the owner": {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
 		"not Ethernet":         {frame(request, long, addr, long, addr), reaction{}},
 	} {

@@ -48,7 +48,7 @@ func TestOwnAddressesAreAnnouncedThreeTimes(t *testing.T) {
 }
 
 // Duplicate address detection delays announcements. Only a claim ends them.
-func TestProbeDelaysAnnouncements(t *testing.T) {
+func TestDADDelaysAnnouncements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, r, a, _ := newRecordedProxy()
 		activate := func() int {
@@ -74,10 +74,10 @@ func TestUnusedResultCountsOnceAndBriefly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _, a, _ := newRecordedProxy()
 		for name, spoil := range map[string]func(){
-			"used":    func() { require.True(t, s.takeUnusedResult(a)) },
-			"old":     func() { <-time.After(unusedResultTTL + 1) },
-			"claimed": func() { s.handleClaim(otherMAC, a) },
-			"probed":  func() { s.handleSolicitation(netip.IPv4Unspecified(), a) },
+			"used":      func() { require.True(t, s.takeUnusedResult(a)) },
+			"old":       func() { <-time.After(unusedResultTTL + 1) },
+			"claimed":   func() { s.handleClaim(otherMAC, a) },
+			"solicited": func() { s.handleSolicitation(netip.IPv4Unspecified(), a) },
 		} {
 			s.unusedSince[a] = time.Now()
 			spoil()

@@ -54,8 +54,8 @@ func (s *Proxy) checkInUse(ctx context.Context, a netip.Addr) (taken bool, err e
 // proxy's, but never this host's. If there is no reply when the context is done, the error is the context's. Run must
 // be running.
 //
-// It solicits like an ordinary neighbour, not like duplicate address detection. An owner that is just probing for its
-// address would take that for another host's probe, and give the address up.
+// It solicits like an ordinary neighbour, not like duplicate address detection. An owner that is just checking its
+// address would take that for another host's check, and give the address up.
 func (s *Proxy) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
 	mac, err := s.resolve(ctx, addr.WithZone(""), retransTimer, math.MaxInt)
 	if err != nil {

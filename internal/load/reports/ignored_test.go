@@ -15,7 +15,7 @@ import (
 
 // The second host has the ID of the first, as a copy of a cluster would.
 func TestClustersDoNotMix(t *testing.T) {
-	otherSecret, err := NewKeyring(twin)
+	otherSecret, err := NewKeyring(collidingKey)
 	require.NoError(t, err)
 	for name, tt := range map[string]struct {
 		ours, theirs *Keyring

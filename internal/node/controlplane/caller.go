@@ -60,9 +60,9 @@ func (c *caller) performRequest(ctx context.Context, request cluster.Request, ho
 	case cluster.PingGateway:
 		gatewayCounts := request.ForTakeover || !c.network.IsGatewayElsewhere()
 		e.OK = gatewayCounts && !c.network.IsIsolated(ctx)
-	case cluster.ProbeAddrs:
+	case cluster.SolicitAddrs:
 		host.Frontends = request.Addrs
-		e.FreeAddrs, e.OK = c.standby.ProbeAddrs(ctx, c.state.Load().own, *host)
+		e.FreeAddrs, e.OK = c.standby.SolicitAddrs(ctx, c.state.Load().own, *host)
 	case cluster.Sync:
 		var response syncResponse
 		err := c.whilePortIsOpen(ctx, host, func(ctx context.Context) (err error) {

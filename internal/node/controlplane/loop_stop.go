@@ -96,15 +96,15 @@ func (l *loop) leaveCluster(ctx context.Context) {
 		st.cluster = new(cluster.Output)
 	})
 	_ = l.wire(wiring.Nothing) // The datapath is closed next in any case.
-	soliciting, stopSoliciting := context.WithTimeout(context.WithoutCancel(ctx), maxLastSolicitation)
-	defer stopSoliciting()
-	l.flows.SolicitOnce(soliciting, servedByPeers)
+	prompting, stopPrompting := context.WithTimeout(context.WithoutCancel(ctx), maxLastPrompting)
+	defer stopPrompting()
+	l.flows.PromptOnce(prompting, servedByPeers)
 	if len(servedByPeers) > 0 {
 		time.Sleep(wiring.ResetTime)
 	}
 }
 
-// maxLastSolicitation is how long a router that ends may spend on prompting clients to send a packet, so that they get a
-// reset; see flowsync.Syncer.SolicitOnce. The next router waits meanwhile. The time is enough for about 50,000 clients, and
+// maxLastPrompting is how long a router that ends may spend on prompting clients to send a packet, so that they get a
+// reset; see flowsync.Syncer.PromptOnce. The next router waits meanwhile. The time is enough for about 50,000 clients, and
 // the others learn of the end when they next send.
-const maxLastSolicitation = 2 * time.Second
+const maxLastPrompting = 2 * time.Second

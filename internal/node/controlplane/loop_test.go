@@ -61,7 +61,7 @@ type fixtureState struct {
 
 	applied                     datapath.State
 	proxied, announced, aborted []netip.Addr
-	solicited                   int
+	prompted                    int
 	wrongOrder                  bool // an address was attracted before it was captured and held
 }
 
@@ -150,7 +150,7 @@ func (s fixtureLog) Write(b []byte) (int, error) { defer s.locked()(); return s.
 
 func (s fixtureReplies) Write(p []dpr.Packet) (int, error) {
 	defer s.locked()()
-	s.solicited += len(p)
+	s.prompted += len(p)
 	return len(p), nil
 }
 
@@ -224,7 +224,7 @@ func withFixture(t *testing.T, edit func(*spec.Spec), test func(*testing.T, *fix
 		require.True(t, first.holds(s.n.firstSpec.Addr), "a new router knows no connections")
 		later := s.after(gracePeriod(s.n.firstSpec) + 5*time.Second)
 		require.False(t, later.holds(s.n.firstSpec.Addr))
-		require.Equal(t, 4, later.solicited, "a client that was held gets two segments, twice")
+		require.Equal(t, 4, later.prompted, "a client that was held gets two segments, twice")
 		require.Equal(t, []string{"b"}, s.n.Status().SyncFailed)
 		require.Equal(t, "host-joined", s.events())
 		test(t, s)
@@ -256,7 +256,7 @@ func TestHostDiesAndReturns(t *testing.T) {
 		dead := s.after(2 * time.Second)
 		require.Equal(t, "host-dead", s.events())
 		require.False(t, dead.holds(peerAddr))
-		require.Greater(t, dead.solicited, waiting.solicited)
+		require.Greater(t, dead.prompted, waiting.prompted)
 		require.True(t, dead.applied.Peers[0].Dead, "the kernel still replies from its address")
 		require.Empty(t, dead.aborted, "connections that were dialled there go on")
 		status := s.n.Status()

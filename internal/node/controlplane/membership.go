@@ -214,7 +214,7 @@ func (m *membership) startRequests(background *tasks) {
 			result, gone := m.caller.performRequest(ctx, r, &host, flows, held)
 			_ = m.inbox.post(ctx, result) // It fails only when the loop has ended.
 			if mayFindLost {
-				m.flows.SolicitAfterHolds(ctx, gone, m.usualHold, m.gracePeriod)
+				m.flows.PromptAfterHolds(ctx, gone, m.usualHold, m.gracePeriod)
 			}
 		})
 	}
@@ -233,7 +233,7 @@ func (m *membership) resetLost(p *cluster.Peer, background *tasks) {
 
 // mayHaveRebooted reports whether a peer may have a new router whose flows resetLost has not listed yet. A routine
 // query to such a peer takes the lost flows out of the table, so that list would lack them. The query's caller must
-// solicit their clients.
+// prompt their clients.
 func (m *membership) mayHaveRebooted(p *cluster.Peer) bool {
 	if p == nil {
 		return false

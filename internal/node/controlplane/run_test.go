@@ -237,7 +237,7 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		k.failing = "check"
 		require.NoError(t, n.Reload(*n.firstSpec), "services that stay are not checked again")
 		k.failing, n.standby = "foreign", takeover.New(k, nil, n.firstSpec.Logger)
-		free, _ := n.standby.ProbeAddrs(t.Context(), n.state.Load().own, n.state.Load().applied.Peers["b"])
+		free, _ := n.standby.SolicitAddrs(t.Context(), n.state.Load().own, n.state.Load().applied.Peers["b"])
 		require.Empty(t, free)
 		require.Contains(t, s.logged(), "foreign failed")
 		ended, cancel := context.WithCancel(t.Context())

@@ -49,7 +49,7 @@ func (w *Wiring) updatePeers(want *Desired) (arePeersNew bool, err error) {
 	w.aliasWarning.Update(reported, peers, w.Log)
 
 	if !want.Final { // A router that ends for good has made its resets.
-		w.unsolicited = append(w.unsolicited, w.Flows.OpenFlowsOf(w.applied.listNewlyGone(peers, dead))...)
+		w.unprompted = append(w.unprompted, w.Flows.OpenFlowsOf(w.applied.listNewlyGone(peers, dead))...)
 		w.noteOrphans(w.applied.listOwnersAndOrphans(want.Own.Addrs(), peers, reported))
 	}
 	w.own = want.Own

@@ -13,7 +13,7 @@ import (
 )
 
 // A peer that is gone leaves two kinds of connections to reset. For those that this host has redirected to the peer, it
-// solicits the clients: it prompts each to send a packet, which is answered with a reset. Those that this host serves
+// prompts each client to send a packet, which is answered with a reset. Those that this host serves
 // at the peer's addresses are aborted. Either may take many seconds. So Apply only notes what is due, and
 // the caller of TakeResets does it in the background.
 
@@ -84,9 +84,9 @@ func (w *Wiring) addOrphans(peers []dpr.Peer) []dpr.Peer {
 // clients of lost connections to send a packet, which gets a reset, since the datapath no longer forwards it. The others run
 // the new aborts.
 func (w *Wiring) TakeResets() (work []func(context.Context)) {
-	if flows := w.unsolicited; len(flows) > 0 {
-		w.unsolicited = nil
-		work = append(work, func(ctx context.Context) { w.Flows.Solicit(ctx, flows) })
+	if flows := w.unprompted; len(flows) > 0 {
+		w.unprompted = nil
+		work = append(work, func(ctx context.Context) { w.Flows.Prompt(ctx, flows) })
 	}
 	for _, a := range w.aborts {
 		if a.isStarted {

@@ -110,10 +110,10 @@ type Wiring struct {
 	state    datapath.State
 	stateErr error
 
-	// unsolicited lists the connections whose clients have yet to be prompted to send a packet, which gets a reset if the
+	// unprompted lists the connections whose clients have yet to be prompted to send a packet, which gets a reset if the
 	// connection is gone.
-	unsolicited []dpr.FlowKey
-	aborts      []*abort // those that are not over
+	unprompted []dpr.FlowKey
+	aborts     []*abort // those that are not over
 }
 
 // New returns a Wiring for an engine that was created with the services.
@@ -181,7 +181,7 @@ func (w *Wiring) applyState(want *Desired) error {
 		return errors.Join(peersErr, w.stateErr)
 	}
 	w.state = next
-	w.unsolicited = append(w.unsolicited, w.Flows.EndHolds(released, want.Cluster.Hold)...)
+	w.unprompted = append(w.unprompted, w.Flows.EndHolds(released, want.Cluster.Hold)...)
 	return peersErr
 }
 
