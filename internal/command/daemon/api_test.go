@@ -21,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/events"
-	"github.com/carom-dpr/carom/internal/node/door"
+	"github.com/carom-dpr/carom/internal/node/access"
 )
 
 func TestDoctorOfUnknownBackup(t *testing.T) {
@@ -186,7 +186,7 @@ func TestSecret(t *testing.T) {
 // A request that is not understood changes nothing, at the socket and over HTTP.
 func TestUnclearRequestsAreRefused(t *testing.T) {
 	r := start(t, goodSettings)
-	in := door.Inspector(r.node)
+	in := access.Inspector(r.node)
 	post := func(h http.Handler, path, body string) *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		req := httptest.NewRequest("POST", r.url+"/api/"+path, strings.NewReader(body))

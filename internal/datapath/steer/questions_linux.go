@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
-	"github.com/carom-dpr/carom/internal/linux/quick"
+	"github.com/carom-dpr/carom/internal/linux/rawsyscall"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
@@ -264,7 +264,7 @@ func putQuestion(p *dpr.Packet, first *control.FirstPacket) {
 // last, and passes on all other answers.
 func (q *questioner) readAnswers(awaited uint16) (found bool) {
 	for q.log != nil && q.numOpen > 0 && !found {
-		n, err := quick.Read(q.log.FD, q.in[:])
+		n, err := rawsyscall.Read(q.log.FD, q.in[:])
 		if syserr.Ignore(err, unix.ENOBUFS) != nil { // The clients of lost answers try again.
 			break
 		}

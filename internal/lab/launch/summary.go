@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/node/door"
+	"github.com/carom-dpr/carom/internal/node/access"
 )
 
 // A Summary is what a router knows about itself and its cluster, in a form that a child process can print. Tests and
@@ -25,7 +25,7 @@ type Summary struct {
 
 // Summarize returns a router's summary for one service.
 func Summarize(n *node.Node, service string) Summary {
-	s := door.Inspector(n).Status()
+	s := access.Inspector(n).Status()
 	v := Summary{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
 	v.Unconfirmed = s.Engine.Flows[flowstate.Unconfirmed]
 	for _, open := range s.Engine.Open {

@@ -8,7 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/node/door"
+	"github.com/carom-dpr/carom/internal/node/access"
 )
 
 // openNamed starts a node with the default ID, on a thread whose hostname is name.
@@ -28,7 +28,7 @@ func (h *host) openNamed(t *testing.T, cfg node.Config, name string) {
 		return err
 	}))
 	n := h.node
-	door.Supervisor(n).SetStandalone()
+	access.Supervisor(n).SetStandalone()
 	h.stop = func() { require.NoError(t, n.Close()) }
 	t.Cleanup(h.stop)
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// fakeDrivers gives LRO to interfaces that have none. TestGuestLRO in package field has a real driver.
+// fakeDrivers gives LRO to interfaces that have none. TestGuestLRO in package endtoend has a real driver.
 type fakeDrivers struct {
 	mu       sync.Mutex
 	isOn     map[string]bool

@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/linux/quick"
+	"github.com/carom-dpr/carom/internal/linux/rawsyscall"
 )
 
 // MaxDatagram is more than the kernel puts into one datagram.
@@ -70,8 +70,8 @@ func (c *Conn) Exchange(requests []Message, mode Mode, handle func(i int, m Mess
 	case mode != Lookup && c.protocol == unix.NETLINK_ROUTE:
 		write = send
 	case mode == Lookup && c.hasModule:
-		read = quick.Read
-		write = quick.Write
+		read = rawsyscall.Read
+		write = rawsyscall.Write
 	}
 	firstSeq := c.Seq
 	if _, err := write(c.FD, c.encode(requests)); err != nil {

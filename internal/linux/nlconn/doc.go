@@ -1,7 +1,7 @@
 // Package nlconn is the netlink client for the paths on which no library serves. Use the libraries elsewhere.
 //
 // A router in user space looks up routes, sockets and tracked connections for new clients. The libraries allocate for
-// each message and wake Go's scheduler. Here a lookup takes two calls of package quick, and reuses its buffers.
+// each message and wake Go's scheduler. Here a lookup takes two calls of package rawsyscall, and reuses its buffers.
 //
 // The libraries also know neither classic programs in tc filters nor dry runs of nftables transactions. And they request
 // an ACK for each message of a transaction, which overflows the buffer that a socket may have in a user namespace.

@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/node/door"
+	"github.com/carom-dpr/carom/internal/node/access"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
@@ -32,7 +32,7 @@ import (
 
 // startNode starts a node whose router gets the parts.
 func startNode(t *testing.T, cfg node.Config, parts platform.Parts) *node.Node {
-	n, err := door.Start(inmem.Prepared{Parts: parts}, cfg, supervisor.Options{})
+	n, err := access.Start(inmem.Prepared{Parts: parts}, cfg, supervisor.Options{})
 	require.NoError(t, err)
 	return n
 }
@@ -154,9 +154,9 @@ func TestWhenCloseResets(t *testing.T) {
 				d := new(slowDatapath)
 				n := d.startOn(t, cfg, parts)
 				if isStandalone {
-					door.Supervisor(n).SetStandalone()
+					access.Supervisor(n).SetStandalone()
 				}
-				require.Equal(t, tt.resets && !isStandalone, door.Inspector(n).Status().ResetsAtStop)
+				require.Equal(t, tt.resets && !isStandalone, access.Inspector(n).Status().ResetsAtStop)
 				require.NoError(t, n.Close())
 				require.Equal(t, tt.resets, d.hasReset.Load())
 			})

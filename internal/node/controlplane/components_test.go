@@ -20,8 +20,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/access"
 	"github.com/carom-dpr/carom/internal/node/controlplane"
-	"github.com/carom-dpr/carom/internal/node/door"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -50,7 +50,7 @@ func singleNodeParts() (node.Config, platform.Parts) {
 
 // newRouter returns a router for a node's configuration, which has yet to run.
 func newRouter(cfg node.Config, parts platform.Parts) (*controlplane.ManualRun, error) {
-	sp, err := door.Source(cfg)(nil)
+	sp, err := access.Source(cfg)(nil)
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func TestEngineCountsWithoutAKernel(t *testing.T) {
 		dprtest.TCP(client, web, dprtest.Options{Flags: dprtest.SYN}),
 		dprtest.TCP(client, web, dprtest.Options{Flags: dprtest.ACK, Seq: 1}),
 		dprtest.UDP(client, netip.AddrPortFrom(cfg.Addr, 53), dprtest.Options{})))
-	require.NoError(t, n.Reload(*door.Draft(cfg)))
+	require.NoError(t, n.Reload(*access.Draft(cfg)))
 	require.Equal(t, []string{"dns"}, serves(dprtest.TCP(web, client, dprtest.Options{Flags: dprtest.RST})))
 	require.Zero(t, n.Status().Services["web"].Conns)
 }
@@ -146,7 +146,7 @@ func TestEndedRouterChangesNothing(t *testing.T) {
 	require.NoError(t, n.Execute(ctx))
 	require.Equal(t, 1, kernel.closed)
 	kernel.changed, cfg.Services[0].Port = 0, 81
-	require.ErrorContains(t, n.Reconfigure(*door.Draft(cfg)), "the router has ended")
+	require.ErrorContains(t, n.Reconfigure(*access.Draft(cfg)), "the router has ended")
 	require.Zero(t, kernel.changed)
 }
 

@@ -1,4 +1,4 @@
-// Package hook is where package node leaves the unexported functions that the rest of this module needs. Only package door
+// Package hook is where package node leaves the unexported functions that the rest of this module needs. Only package access
 // reads them, and offers them with their types.
 package hook
 
@@ -12,7 +12,7 @@ import (
 // since node imports it.
 var Node any
 
-// Funcs are functions of package node. Package door explains them.
+// Funcs are functions of package node. Package access explains them.
 type Funcs[Config, Node any] struct {
 	Start      func(platform.Machine, Config, supervisor.Options) (*Node, error)
 	Supervisor func(*Node) *supervisor.Supervisor

@@ -1,0 +1,75 @@
+package endtoend
+
+import (
+	"strings"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// In these situations a script deploys a server, and sees only exit statuses.
+var deploySituations = []situation{
+	{name: "deploy-one-service", hosts: 2, warns: []string{"the server does not respond"}, arrange: runBesideDatabase, play: deployOneService},
+}
+
+// runBesideDatabase adds a second service, which only h2 serves as long as it can.
+func runBesideDatabase(s *site) {
+	checkByScript(s)
+	for _, h := range s.hosts {
+		h.config["services"] = strings.Replace(h.config["services"], "]", ", {name: db, protocol: udp, port: 80, backup: [h1]}]", 1)
+	}
+}
+
+func deployOneService(s *site) {
+	if s.control {
+		return
+	}
+	h1, h2 := s.host(1), s.host(2)
+	run := func(wantStatus int, command string, flags ...string) string {
+		output, status := h1.carom(command, append(flags, "h2", "--service", "web", "--wait")...)
+		require.Equal(s.t, wantStatus, status, output)
+		return output
+	}
+	requireOnlyWebDrains := func() {
+		for _, entry := range s.hosts {
+			require.Equal(s.t, map[string]int{"h1": 8}, s.countServers(entry, 8))
+			writer, err := s.dialFrom("udp", 0, entry)
+			require.NoError(s.t, err)
+			require.NoError(s.t, writer.Close())
+			require.Equal(s.t, "h2", writer.server)
+		}
+	}
+	// While a router joins, the first datagrams of new flows are dropped, and these clients do not repeat theirs.
+	awaitPrimary := func() {
+		await(s.t, "all hosts use the database on h2", func() (string, bool) {
+			out, status := h1.carom("status")
+			return out, status == 0 && !strings.Contains(out, "h2 gets no new connections of db")
+		})
+	}
+	s.awaitServers(h1, "h1", "h2")
+	awaitPrimary()
+	require.NotContains(s.t, run(0, "drain"), "may be stopped")
+	requireOnlyWebDrains()
+	s.restartRouter(h2, unix.SIGTERM)
+	awaitPrimary()
+	requireOnlyWebDrains()
+
+	h2.setCheck("echo a broken release; false") // The server still counts as healthy, until three checks have failed.
+	require.Contains(s.t, run(1, "undrain", "--timeout", "2s"), "fails its check")
+	requireOnlyWebDrains()
+
+	h2.setCheck("true")
+	require.NotContains(s.t, run(0, "undrain"), "only for a listener")
+	s.dialMany(h1, 8, s.hold)
+
+	waiting := h1.SpawnForTest(s.t, h1.command("drain", "h2", "--service", "web", "--wait"))
+	h1.awaitLine("status", "web (draining)")
+	run(0, "undrain")
+	await(s.t, "the waiting drain fails", func() (string, bool) {
+		return waiting.Output(), strings.Contains(waiting.Output(), "somebody has ended the drain")
+	})
+
+	require.Contains(s.t, run(3, "drain", "--timeout", "2s"), "only old connections remain")
+	requireOnlyWebDrains()
+	run(0, "undrain")
+}

@@ -1,0 +1,51 @@
+package endtoend
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// After a reboot, a host with a guard does not reset unknown connections. Once its router runs, and no peer has
+// them, it does.
+func TestGuard(t *testing.T) {
+	t.Parallel()
+	s := newLAN(t, "a", "b")
+	a := s.hosts[0]
+	a.config["pin"] = `""`
+	before := s.mustDial(a)
+
+	// The host is switched off and on again, and has no addresses yet.
+	mac := a.linkAddr()
+	require.NoError(t, s.lab.PowerOff(a.Host))
+	var err error
+	a.Host, err = s.lab.AddHostWithPorts("a", lab.Port{MAC: mac})
+	require.NoError(t, err)
+	settings := a.config
+	a.config = map[string]string{"addr": "late0", "services": "{port: 1-6000}"}
+	a.mustCarom("guard", "--timeout", "1h")
+	a.config = settings
+	a.shell("ip addr add 10.2.0.1/24 dev eth0; ip addr add fd02::1/64 dev eth0 nodad")
+	a.startServer("a", a.listen)
+
+	_, err = before.Write([]byte("hello"))
+	require.NoError(t, err)
+	after := s.mustDial(a) // a reset would have come before
+	require.Equal(t, "a", after.server)
+	require.NoError(t, after.closeByServer())
+	require.NoError(t, before.SetReadDeadline(time.Now().Add(time.Millisecond)))
+	_, err = before.Read(make([]byte, 1))
+	require.ErrorIs(t, err, os.ErrDeadlineExceeded, "no reset")
+
+	s.launchRouters()
+	require.NoError(t, before.SetReadDeadline(time.Now().Add(waitLimit)))
+	_, err = before.Read(make([]byte, 1))
+	require.ErrorIs(t, err, unix.ECONNRESET)
+	a.stopRouter(unix.SIGTERM)
+	a.mustCarom("remove")
+}

@@ -1,0 +1,275 @@
+package endtoend
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
+
+// A situation is something that users meet. Only its name is required.
+type situation struct {
+	name    string
+	hosts   int         // the default is 3
+	only    string      // the datapath, if the situation is about one; the default is both
+	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
+	manual  bool        // play starts the routers
+	heavy   bool        // it keeps the processors busy, or needs them in time, so it runs alone
+	warns   []string    // parts of the warnings that routers may log; any other fails the test
+	arrange func(*site) // prepares machines and configurations, before servers and routers start
+	play    func(*site) // what happens then; by default the client holds 30 connections to h1
+}
+
+var situations = []situation{
+	{name: "plain", arrange: (*site).useDefaultTables},
+	{name: "restart", hosts: 2, play: restartUnderLoad},
+	ownDatagrams,
+	ownDatagramsAlone,
+	olderStream,
+	{
+		// Each host is the next hop of a route, as with Calico or flannel's host-gw.
+		name: "pod-route",
+		arrange: func(s *site) {
+			s.shellOnAll("for n in 1 2 3; do [ $n = @ ] || ip route add 10.244.$n.0/24 via 198.51.100.$n; done")
+		},
+	},
+	{
+		// h1 has half a million routes, as beside a BGP daemon, and they change all the time.
+		name: "many-routes", heavy: true,
+		arrange: func(s *site) {
+			s.useDefaultTables()
+			routes := map[bool]string{false: "500000", true: "50000"}[s.control] // they matter only to a router
+			s.host(1).shell(`awk 'BEGIN {for (i = 0; i < ` + routes + `; i++)
+				printf "route add %d.%d.%d.0/24 via 198.51.100.254\n", 20 + int(i / 65536), int(i / 256) % 256, i % 256}' | ip -batch -`)
+			s.host(1).shellInBackground("while :; do for do in add del; do ip route $do 30.0.0.0/24 via 198.51.100.254; sleep .1; done; done")
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			if !s.control {
+				require.Less(s.t, s.host(1).measureIdleRouter(), 150, "the most memory that the router has taken, in MB")
+			}
+		},
+	},
+	{
+		// Behind NAT, a port that is in TIME_WAIT at a server is soon used by a machine with another clock.
+		// The client changes its clock and changes it back, so one of the two steps goes backwards.
+		name: "clocks", hosts: 2,
+		arrange: func(s *site) {
+			s.host(1).config["weight"] = "0"
+			s.client.shell("echo 40000 40007 >/proc/sys/net/ipv4/ip_local_port_range")
+		},
+		play: func(s *site) {
+			var dialling time.Duration
+			for _, clock := range []string{"1", "2", "1"} {
+				require.NoError(s.t, s.client.SetSysctl("net.ipv4.tcp_timestamps", clock))
+				began := time.Now()
+				s.dialMany(s.host(1), 8, (*connection).closeByServer)
+				dialling += time.Since(began)
+				s.host(1).awaitNoFlows()
+			}
+			if !s.control {
+				require.LessOrEqual(s.t, s.host(1).readMetric("carom_connections_relayed_total"), int(dialling/time.Second),
+					"only a client that has waited a second for its reply needs a relay")
+			}
+		},
+	},
+	{
+		// pin names the whole BPF file system, where other programs keep their maps, too.
+		name: "shared-pin-folder", hosts: 2, only: bpf,
+		arrange: func(s *site) {
+			s.host(1).config["pin"] = filepath.Join(s.host(1).dir, "bpf")
+			s.host(1).pinForeignMaps("tc/globals/firewall", "cilium/maps/peers", "counters")
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.held = nil // those that were redirected end with the removal
+			s.stopRouters(unix.SIGTERM)
+			if !s.control {
+				out, status := s.host(1).carom("remove", "--force")
+				require.Zero(s.t, status, out)
+			}
+			pins := s.host(1).shell("cd " + s.host(1).config["pin"] + "; find . -type f ! -name '*.debug' | sort")
+			require.Equal(s.t, "./cilium/maps/peers\n./counters\n./tc/globals/firewall\n", pins)
+		},
+	},
+	{
+		// An operator checks the configuration of a running router, as before a restart.
+		name: "check-beside-router", hosts: 2,
+		play: func(s *site) {
+			holdConnections(s)
+			s.underLoad(func() {
+				for _, h := range s.hosts {
+					before := h.describeSetup()
+					out, status := h.carom("check")
+					require.Zero(s.t, status, out)
+					require.Equal(s.t, before, h.describeSetup())
+				}
+			})
+			s.dialMany(s.host(2), 30, s.hold)
+		},
+	},
+}
+
+func TestSituations(t *testing.T) {
+	lab.Require(t)
+	// The first rows wait longest.
+	rows := slices.Concat(limitSituations, distanceSituations, hostSituations, hostileSituations, persistenceSituations, restartSituations, takeoverSituations,
+		attackSituations, handshakeSituations, healthSituations, guessSituations, balanceSituations, machineSituations, deploySituations, addressSituations,
+		collisionSituations, mtuSituations, situations, stateSituations, keySituations, datapathSituations, serverSituations, applicationSituations, firewallSituations,
+		gateSituations, insideSituations, networkSituations, cookieSituations)
+	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
+	turns := make(chan struct{}, 5)
+	var running sync.WaitGroup
+	for _, row := range rows {
+		if !row.heavy {
+			turns <- struct{}{}
+			running.Go(func() {
+				defer func() { <-turns }()
+				if row.runAs(t, "control") {
+					_ = lab.InParallel(len(row.datapaths()), func(i int) error {
+						row.runAs(t, row.datapaths()[i])
+						return nil
+					})
+				}
+			})
+		}
+	}
+	running.Wait()
+	for _, row := range rows {
+		if row.heavy {
+			row.run(t)
+		}
+	}
+}
+
+func (row situation) datapaths() []string {
+	if row.only != "" {
+		return []string{row.only}
+	}
+	return datapaths
+}
+
+// run plays the situation without routers, and then with each datapath.
+func (row situation) run(t *testing.T) {
+	if row.runAs(t, "control") { // if that fails, the rest says nothing about carom
+		for _, datapath := range row.datapaths() {
+			row.runAs(t, datapath)
+		}
+	}
+}
+
+// runAs plays the situation as the control or with a datapath, and reports whether it has passed.
+func (row situation) runAs(t *testing.T, name string) bool {
+	return t.Run(row.name+"/"+name, func(t *testing.T) {
+		control, datapath := name == "control", name
+		if control {
+			datapath = row.datapaths()[0] // for "carom check"
+		}
+		s := newSite(t, cmp.Or(row.hosts, 3), datapath)
+		s.control = control
+		logtest.Expect(t, row.warns...)
+		if !row.noNAT {
+			s.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
+		}
+		s.addBystanders()
+		if row.arrange != nil {
+			row.arrange(s)
+		}
+		for _, h := range s.hosts {
+			if h.listen != "" {
+				h.backend.startServer(h.Name(), h.listen)
+			}
+		}
+		if !row.manual {
+			s.startRouters()
+		}
+		if row.play != nil {
+			row.play(s)
+		} else {
+			holdConnections(s)
+		}
+		s.exchangeOnAll()
+		s.stopRouters(unix.SIGTERM)
+	})
+}
+
+// Services for situations that need more than the default. With the policy rr peers get their share
+// whatever the counts are.
+const (
+	webRoundRobin = "[{name: web, port: 80, policy: rr}]"
+	webAndGame    = "[{name: web, port: 80}, {name: game, protocol: udp, port: 80}]"
+)
+
+func holdConnections(s *site) { s.dialMany(s.host(1), 30, s.hold) }
+
+// restartUnderLoad stops and starts all routers, and then kills and starts them. Each host redirects to
+// the other before, and new connections are redirected again afterwards.
+func restartUnderLoad(s *site) {
+	for _, h := range s.hosts {
+		s.dialMany(h, 20, s.hold)
+	}
+	for _, signal := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
+		s.underLoad(func() {
+			s.stopRouters(signal)
+			time.Sleep(time.Second) // so that each connection is used while no router runs
+			s.startRouters()
+		})
+	}
+	holdConnections(s)
+}
+
+// awaitNoFlows waits until the router, if there is one, has forgotten all connections.
+func (h *host) awaitNoFlows() {
+	if h.router == nil {
+		return
+	}
+	await(h.t, "no flow is left", func() (string, bool) {
+		out, status := h.carom("flows")
+		return out, status == 0 && !strings.Contains(out, "web")
+	})
+}
+
+// pinForeignMaps pins maps in the host's BPF file system, as other programs do.
+func (h *host) pinForeignMaps(names ...string) {
+	for _, name := range names {
+		path := filepath.Join(h.dir, "bpf", name)
+		m, err := ebpf.NewMap(&ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1})
+		require.NoError(h.t, err)
+		require.NoError(h.t, os.MkdirAll(filepath.Dir(path), 0o700))
+		require.NoError(h.t, m.Pin(path))
+		require.NoError(h.t, m.Close())
+	}
+}
+
+// measureIdleRouter logs what the router takes for some seconds, and returns the most memory that it has
+// ever had, in MB.
+func (h *host) measureIdleRouter() (megabytes int) {
+	const seconds = 5
+	proc := fmt.Sprintf("/proc/%d/", h.router.Cmd.Process.Pid)
+	ticks := func() int { // hundredths of a second
+		n, err := strconv.Atoi(strings.TrimSpace(h.shell("awk '{print $14 + $15}' " + proc + "stat")))
+		require.NoError(h.t, err)
+		return n
+	}
+	before := ticks()
+	time.Sleep(seconds * time.Second)
+	percent := float64(ticks()-before) / seconds
+	kilobytes, err := strconv.Atoi(regexp.MustCompile(`\d+`).FindString(h.shell("grep VmHWM " + proc + "status")))
+	require.NoError(h.t, err)
+	h.t.Logf("the idle router takes %.1f %% of a core, and has taken %d MB at most", percent, kilobytes/1024)
+	return kilobytes / 1024
+}
