@@ -4,7 +4,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/handshake"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. But a

@@ -7,11 +7,11 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/load/resolve"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/panics"
-	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // direct is the default transport: it sends each report to all peers, and follows their names.

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // overload makes a host fail open, as its Router does while it is behind. The function that it returns ends that.

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/linux/vnet"
-	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 const device = "/dev/net/tun"

@@ -33,7 +33,7 @@ import (
 	"io"
 	"os"
 
-	"github.com/carom-dpr/carom/internal/util/quote"
+	"github.com/carom-dpr/carom/internal/input/quote"
 )
 
 func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }

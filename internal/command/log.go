@@ -16,9 +16,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/carom-dpr/carom/internal/input/quote"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/quote"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // logOptions are the format and the level of the log.

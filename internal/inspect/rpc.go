@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/internal/auth/keygate"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A procedure is a question that each host answers about itself. Q is the request, and A the response. This host is

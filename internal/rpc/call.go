@@ -21,7 +21,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/auth/keygate"
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // A Target is a host to call: its address, and the ID that it must have.

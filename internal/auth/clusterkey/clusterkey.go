@@ -11,7 +11,7 @@ import (
 
 	"github.com/dchest/siphash"
 
-	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/internal/input/setting"
 )
 
 const (

@@ -21,8 +21,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/connlimit"
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/auth/connlimit"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 const (

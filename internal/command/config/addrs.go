@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/resolve"
-	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be

@@ -11,7 +11,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/internal/auth/clusterkey"
-	"github.com/carom-dpr/carom/internal/util/inputfile"
+	"github.com/carom-dpr/carom/internal/input/inputfile"
 )
 
 // addKey tells the reader of a file without keys what to do.

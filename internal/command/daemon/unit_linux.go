@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
-	"github.com/carom-dpr/carom/internal/util/quote"
+	"github.com/carom-dpr/carom/internal/input/quote"
 )
 
 // A unit is the installed carom.service. Root runs the check, and may do more than the unit's user. In doubt the methods

@@ -10,7 +10,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/carom-dpr/carom/dpr/control"
-	"github.com/carom-dpr/carom/internal/util/batchsize"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 )
 
 // A batchReader is the BatchLookup of a map of flows.

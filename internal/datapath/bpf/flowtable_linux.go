@@ -13,7 +13,7 @@ import (
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/util/batchsize"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 )
 
 // A flowTable is the kernel's map of flows with the filter in front of it; see flow_filter in maps.h.

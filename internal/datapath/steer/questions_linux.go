@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/rawsyscall"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A QuestionSender makes a packet arrive at this host's stack with PriorityQuestion. It may use the QuestionTrailer

@@ -5,7 +5,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/carom-dpr/carom/internal/util/batchsize"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 )
 
 // expireBatch is how many entries Expire removes under one lock: a packet that waits for

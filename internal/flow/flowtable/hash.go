@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"math/bits"
 
-	"github.com/carom-dpr/carom/internal/util/hashing"
+	"github.com/carom-dpr/carom/internal/balance/hashing"
 )
 
 // A hash is a secret function. Two keys have the same hash for at most one secret in 2^63.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/carom-dpr/carom/internal/util/hashing"
+	"github.com/carom-dpr/carom/internal/balance/hashing"
 	"github.com/stretchr/testify/require"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/flowstate"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // inviteGap is the least time from a refusal to its invitation, which must not overtake it. It is also how long an invited

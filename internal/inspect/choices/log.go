@@ -10,8 +10,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/hashing"
+	"github.com/carom-dpr/carom/internal/balance/hashing"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/control"
-	"github.com/carom-dpr/carom/internal/util/hashing"
+	"github.com/carom-dpr/carom/internal/balance/hashing"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/loadrule"
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

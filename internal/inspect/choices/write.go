@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/control"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // Message is that of the records in the log of connections. It, the attributes and the reasons' names must not change.

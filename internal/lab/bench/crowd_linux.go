@@ -18,7 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A crowd is a million parked connections. A goroutine for each, at both ends, would take more memory than their sockets.

@@ -21,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // The rows of the table of idle clusters, whose columns are numbers of hosts.

@@ -8,7 +8,7 @@ import (
 	"os"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // runMemory measures the footprint of HAProxy and of the routers, before and after many connections.

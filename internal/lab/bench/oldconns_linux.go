@@ -10,8 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/util/loadrule"
 )
 
 // The datapaths do more for a request once its connection is older than loadrule.YoungTime. wrk cannot keep connections

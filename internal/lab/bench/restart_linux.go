@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // Three hosts have a persistent service. One client keeps dialling h1, which has weight 0, so each connection needs the

@@ -13,7 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/sim"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A webClientRole is the clients of a web cluster. They send the simulator's requests, each

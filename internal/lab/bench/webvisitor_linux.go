@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/lab/sim"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // Scenarios with keep-alive use package http. The others do not, since its cost would hide that of the balancers.

@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A process is one run of a router. The node calls it, and the types of this file, without the world's lock.

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // This file has the TCP connections between routers: the control channel, and the pings.

@@ -15,9 +15,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/util/loadrule"
 )
 
 // In these situations the default policy needs load notices.

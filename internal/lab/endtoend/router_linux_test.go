@@ -26,11 +26,11 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 // buildDir receives the command.

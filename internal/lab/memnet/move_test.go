@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // isProxied reports whether a standby forwards a machine's frontend.

@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A testbed is a network of machines and clients. It runs in a testing/synctest bubble.

@@ -15,7 +15,7 @@ import (
 
 // clockless lists the packages that get the time as an argument, so that a test or a
 // simulator controls it. They import package time only for Duration.
-var clockless = patterns{"./lb/...", "./internal/flow/flowtable", "./internal/packet/header", "./internal/packet/checksum", "./internal/util/hashing", "./loadinfo/forecast", "./internal/load/holtwinters", "./internal/cluster", "./internal/eligibility"}
+var clockless = patterns{"./lb/...", "./internal/flow/flowtable", "./internal/packet/header", "./internal/packet/checksum", "./internal/balance/hashing", "./loadinfo/forecast", "./internal/load/holtwinters", "./internal/cluster", "./internal/eligibility"}
 
 // clocks lists the functions of package time that read or wait for the clock.
 var clocks = []string{"After", "AfterFunc", "NewTicker", "NewTimer", "Now", "Since", "Sleep", "Tick", "Until"}
@@ -102,7 +102,7 @@ func clockUses(f *ast.File) (uses []string) {
 func TestLibraryCatchesPanicsOfItsGoroutines(t *testing.T) {
 	skip.Long(t, "it reads the whole tree")
 	exempt := map[string]string{
-		"./internal/util/panics/panics.go":           "it starts them",
+		"./internal/routine/panics/panics.go":        "it starts them",
 		"./internal/platform/native/remove_linux.go": "Remove is a command, which runs without a node",
 	}
 	g, library := readTree(t), make(map[string]bool)

@@ -77,7 +77,7 @@ var rules = []rule{
 		why: "it shows that the parts work by themselves, without the node and without shell commands",
 	},
 	{
-		pkgs: patterns{"./lb/..."}, direct: patterns{"syscall", "modules", "./...", "!./lb/...", "!./internal/util/..."}, never: patterns{"net/...", "!net/netip"},
+		pkgs: patterns{"./lb/..."}, direct: patterns{"syscall", "modules", "./...", "!./lb/...", "!./internal/balance/..."}, never: patterns{"net/...", "!net/netip"},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
 	{
@@ -99,11 +99,11 @@ var rules = []rule{
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
-		pkgs: patterns{"./internal/flow/flowtable"}, direct: patterns{"./...", "!./internal/util/..."}, never: patterns{"net/..."},
+		pkgs: patterns{"./internal/flow/flowtable"}, direct: patterns{"./...", "!./internal/flow/batchsize", "!./internal/balance/hashing"}, never: patterns{"net/..."},
 		why: "the table knows neither packets nor hosts",
 	},
 	{
-		pkgs:   patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/util/hashing"},
+		pkgs:   patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/balance/hashing"},
 		direct: patterns{"syscall", "os", "modules"}, never: patterns{"net/...", "!net/netip"},
 		why: "these are functions of bytes",
 	},

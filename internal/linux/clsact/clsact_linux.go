@@ -11,10 +11,10 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/input/quote"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
-	"github.com/carom-dpr/carom/internal/util/quote"
 )
 
 var native = binary.NativeEndian

@@ -12,7 +12,7 @@ import (
 
 	"github.com/mdlayher/ndp"
 
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 const (

@@ -21,9 +21,9 @@ import (
 	"golang.org/x/net/bpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/panics"
-	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/internal/input/setting"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 const (

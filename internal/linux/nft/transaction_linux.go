@@ -10,8 +10,8 @@ import (
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
-	"github.com/carom-dpr/carom/internal/util/batchsize"
 )
 
 var native, big = binary.NativeEndian, binary.BigEndian

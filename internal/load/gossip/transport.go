@@ -10,11 +10,11 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/carom-dpr/carom/internal/auth/connlimit"
 	"github.com/carom-dpr/carom/internal/auth/keygate"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/connlimit"
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // udpOverhead is what IPv4 and UDP add to a payload, in bytes.

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/loadrule"
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 )
 
 // A share of a resource is encoded in 16 bits: 0 is none, 65534 all, 65535 unknown.

@@ -25,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/flow"
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -34,9 +35,8 @@ import (
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/routine/callback"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/callback"
-	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // An Owner has what a router shares with its node, and what outlasts it.

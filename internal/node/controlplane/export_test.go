@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
 	"github.com/carom-dpr/carom/internal/node/wiring"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/util/callback"
+	"github.com/carom-dpr/carom/internal/routine/callback"
 )
 
 // A ManualRun is one run of a host's router, for tests that decide themselves when it runs. While it does not, they may call

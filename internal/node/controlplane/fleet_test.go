@@ -33,8 +33,8 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/controlplane"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 

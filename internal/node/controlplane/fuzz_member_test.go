@@ -30,8 +30,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // FuzzMember lets a member with bugs and wrong settings send arbitrary reports, requests and responses.

@@ -6,7 +6,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/spec"
-	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // In a large cluster something changes all the time. So rounds and rebuilds are paced: each is followed by a pause

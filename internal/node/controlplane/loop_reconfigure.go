@@ -12,10 +12,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/wiring"
-	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // followDrains makes the node's latest drains hold for this host's own clients, and puts them into its report. That also

@@ -6,8 +6,8 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/node/wiring"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // This file has the loop's share of a stop. Run.stop has the order of all steps.

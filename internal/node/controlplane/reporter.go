@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/util/ratelimit"
+	"github.com/carom-dpr/carom/internal/routine/ratelimit"
 )
 
 // A reporter watches this host, and describes it to the peers. It keeps this host's entry in the load table, from which the

@@ -16,9 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/callback"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/callback"
 )
 
 // The paths of the node's own RPCs on the control channel. Other packages define their own. A peer may be of another

@@ -14,10 +14,10 @@ import (
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/callback"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/callback"
-	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // A udpMover moves the UDP flows that must leave their hosts. Only a flow's serving host sees the replies, so the mover asks

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/internal/input/setting"
 )
 
 // ErrPortBusy means that a port cannot move to another service, since it has redirected connections. It ends a sentence.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/carom-dpr/carom/internal/node/controlplane"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 const (

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -18,10 +19,9 @@ import (
 	"github.com/carom-dpr/carom/internal/node/controlplane"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/callback"
-	"github.com/carom-dpr/carom/internal/util/panics"
-	"github.com/carom-dpr/carom/internal/util/setting"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/callback"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

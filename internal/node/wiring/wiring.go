@@ -21,10 +21,10 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/input/setting"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/notices"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // A Network says which addresses peers may have, and how long the packets to them may be.

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/node/spec"
-	"github.com/carom-dpr/carom/internal/util/cadence"
-	"github.com/carom-dpr/carom/internal/util/callback"
-	"github.com/carom-dpr/carom/internal/util/ratelimit"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/callback"
+	"github.com/carom-dpr/carom/internal/routine/ratelimit"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/node/spec"
-	"github.com/carom-dpr/carom/internal/util/callback"
+	"github.com/carom-dpr/carom/internal/routine/callback"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/util/statefile"
+	"github.com/carom-dpr/carom/internal/cluster/statefile"
 )
 
 func requireContent(t *testing.T, path, want string) {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // A goroutine that waits for its own children in a deferred call would otherwise hang in its panic for ever.

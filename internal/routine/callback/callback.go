@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // ErrStuck means that a call has not returned in time, or that an earlier one still has not.
