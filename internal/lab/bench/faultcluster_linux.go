@@ -163,8 +163,8 @@ func (c *faultCluster) startServerProcesses(i int) (err error) {
 }
 
 // router returns the role of the i-th host's router.
-func (c *faultCluster) router(i int) *routerRole {
-	r := &routerRole{
+func (c *faultCluster) router(i int) *nodeRole {
+	r := &nodeRole{
 		ID: c.Hosts[i].Name(), Addr: c.nodeAddrs[i], Frontends: c.frontends[i : i+1], Policy: "rr",
 		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip, LogsWarnings: true, MaxFlows: c.maxFlows,
 	}

@@ -177,7 +177,7 @@ func setUpProxy(w *testbed) error {
 func setUpRedirect(w *testbed) error {
 	w.processes = w.Routers
 	return w.StartRouters(func(i int) launch.Role {
-		return &routerRole{
+		return &nodeRole{
 			ID: w.Hosts[i].Name(), Addr: w.addr(w.Hosts[i]), Peers: w.peers(), Userspace: w.userspace,
 			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil,
 		}
@@ -195,7 +195,7 @@ func setUpLocal(w *testbed) error {
 	if _, err := w.Start(w.entry, &serverRole{Name: w.servingName()}); err != nil {
 		return err
 	}
-	r := &routerRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace}
+	r := &nodeRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace}
 	if err := w.StartRouter(0, r); err != nil {
 		return err
 	}

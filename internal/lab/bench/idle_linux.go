@@ -270,7 +270,7 @@ func signalAll(children []*launch.Child, signal syscall.Signal) {
 
 func (c *idleCluster) startRouter(i int) error {
 	h := c.Hosts[i]
-	return c.StartRouter(i, &routerRole{
+	return c.StartRouter(i, &nodeRole{
 		ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", Userspace: c.userspace, AwaitPeers: true,
 	})
 }

@@ -89,7 +89,7 @@ func measureRequests(ctx context.Context, seed uint64) (results []requestResult,
 	var sites []*launch.Child
 	conf := "listen web\n mode http\n bind :80 proto h2\n balance leastconn\n timeout connect 1m\n timeout client 1m\n timeout server 1m\n"
 	for _, h := range c.Hosts {
-		site, err := c.Spawn(h, &siteRole{routerRole{ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts)}})
+		site, err := c.Spawn(h, &siteRole{nodeRole{ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts)}})
 		if err != nil {
 			return nil, err
 		}
@@ -192,7 +192,7 @@ func (r *requestResult) add(took time.Duration, isMeasured bool, err error) {
 }
 
 // A siteRole is a Go program with an embedded node, and a server for each of requestBalancers. SIGUSR2 reloads these.
-type siteRole struct{ Router routerRole }
+type siteRole struct{ Router nodeRole }
 
 func (r *siteRole) Run(ctx context.Context) error {
 	cfg, err := r.Router.config()

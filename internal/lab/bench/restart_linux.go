@@ -109,7 +109,7 @@ func (c *restartCluster) start() (err error) {
 
 func (c *restartCluster) router(i int) launch.Role {
 	h := c.Hosts[i]
-	r := &routerRole{
+	r := &nodeRole{
 		ID:          h.Name(),
 		Addr:        h.Addr4(),
 		Peers:       reportAddrs(c.Hosts),

@@ -136,7 +136,7 @@ func (c *webCluster) startServer(i int) error {
 }
 
 func (c *webCluster) router(i int) launch.Role {
-	r := &routerRole{
+	r := &nodeRole{
 		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
 		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true, HasChecked: c.sc.Failing > 0,
 	}

@@ -26,11 +26,10 @@ type Role interface {
 	Run(ctx context.Context) error
 }
 
-// roleVariable is the environment variable with a child's role, such as {"router": {"ID": "h1"}}. Its name
-// and the formats here must not change, since Config.Program may be an older build.
+// roleVariable is the environment variable with a child's role, such as {"node": {"ID": "h1"}}.
 const roleVariable = "CAROM_BENCH_ROLE"
 
-// roleName returns "router" for a *routerRole.
+// roleName returns "node" for a *nodeRole.
 func roleName(r Role) string { return strings.TrimSuffix(reflect.TypeOf(r).Elem().Name(), "Role") }
 
 // Main returns at once unless this process is a child. Otherwise it fills in the one of the roles that the
@@ -56,7 +55,9 @@ func runRole(spec string, roles []Role) error {
 	defer stop()
 	for _, r := range roles {
 		if fields, ok := byName[roleName(r)]; ok {
-			if err := json.Unmarshal(fields, r); err != nil {
+			decoder := json.NewDecoder(bytes.NewReader(fields))
+			decoder.DisallowUnknownFields() // Config.Program may be an older build, which must not ignore a setting.
+			if err := decoder.Decode(r); err != nil {
 				return fmt.Errorf("%s: %w", roleVariable, err)
 			}
 			return r.Run(ctx)
