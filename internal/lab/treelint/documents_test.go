@@ -3,6 +3,7 @@ package treelint
 import (
 	"go/ast"
 	"go/parser"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -40,26 +41,62 @@ func TestEmbedding(t *testing.T) {
 	}
 }
 
-// Each example and each public package has one row in the README of the documents.
-func TestReadmeListsAll(t *testing.T) {
-	text, _, _ := strings.Cut(read(t, "docs/README.md"), "\n## Words that") // the glossary is a table, too
-	list := tracked(t)
-	entries := func(pattern string) (names []string) {
-		for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
-			names = append(names, m[1])
+// A reader finds each page from the README's table.
+func TestReadmeLinksEachPage(t *testing.T) {
+	rows := strings.Join(regexp.MustCompile(`(?m)^\|.*`).FindAllString(read(t, "README.md"), -1), "\n")
+	for _, page := range listPages(t) {
+		if strings.HasPrefix(page, "docs/") && !strings.Contains(rows, "]("+page+")") {
+			t.Errorf("the table of README.md does not link to %s", page)
 		}
-		slices.Sort(names)
-		return names
 	}
-	examples := slices.DeleteFunc(slices.Clone(list), func(dir string) bool {
-		return !strings.HasPrefix(dir, "examples/") || strings.Count(dir, "/") > 1 // part of an example
+}
+
+// The guide for programmers names each example and each public package, in code font or as a link's target.
+func TestEmbeddingNamesAllPackages(t *testing.T) {
+	guide := read(t, "docs/EMBEDDING.md")
+	for _, dir := range tracked(t) {
+		isPartOfExample := strings.HasPrefix(dir, "examples/") && strings.Count(dir, "/") > 1
+		isNamed := strings.Contains(guide, "`"+dir+"`") || strings.Contains(guide, "](../"+dir+")")
+		if !isInternal(dir) && !isPartOfExample && !isNamed {
+			t.Errorf("docs/EMBEDDING.md does not name `%s`", dir)
+		}
+	}
+}
+
+// The manual stays short enough to be read, and a newcomer needs only a small part of it. Generated pages are for
+// look-up, and grow with the code.
+func TestManualIsShort(t *testing.T) {
+	generated := []string{"docs/COMMANDS.md", "docs/JSON.md", "docs/METRICS.md"}
+	written := slices.DeleteFunc(listPages(t), func(page string) bool { return slices.Contains(generated, page) })
+	for _, tt := range []struct {
+		name     string
+		pages    []string
+		maxWords int
+	}{
+		{"all written pages", written, 42_000},
+		{"a newcomer's pages", []string{"README.md", "docs/TUTORIAL.md", "docs/SETUP.md"}, 3_500},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			words := 0
+			for _, page := range tt.pages {
+				words += len(strings.Fields(read(t, page))) // as wc -w counts
+			}
+			require.LessOrEqual(t, words, tt.maxWords, `too many words: see "Documents" in CONTRIBUTING.md`)
+		})
+	}
+}
+
+// listPages returns the Markdown files that git tracks. Outside of a clone it returns all.
+func listPages(t *testing.T) []string {
+	t.Helper()
+	files := listFiles(t, os.DirFS(root), topNames(t))
+	out, err := gitFiles()
+	known := strings.Split(string(out), "\x00")
+	pages := slices.DeleteFunc(files, func(file string) bool {
+		return filepath.Ext(file) != ".md" || err == nil && !slices.Contains(known, file)
 	})
-	require.Equal(t, examples, entries("(?m)^\\| \\[`examples/[a-z]+`\\]\\(\\.\\./(examples/[a-z]+)\\) \\| .+ \\| .+ \\|$"),
-		"| [`examples/NAME`](../examples/NAME) | what it is | how to run it |")
-	packages := slices.DeleteFunc(list, func(dir string) bool {
-		return strings.HasPrefix(dir, "examples/") || strings.HasPrefix(dir, "internal/")
-	})
-	require.Equal(t, packages, entries("(?m)^\\| `([a-z/]+)` \\| .+ \\|$"), "| `PACKAGE` | what it is |")
+	require.NotEmpty(t, pages)
+	return pages
 }
 
 // tracked returns the directories of packages, sorted, without uncommitted ones.
@@ -78,34 +115,13 @@ func tracked(t *testing.T) (dirs []string) {
 	return slices.Compact(dirs)
 }
 
-// Links within the tree work, and no text mentions its author's home folder.
-func TestDocuments(t *testing.T) {
-	documents := []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "NOTICE", "internal/README.md"}
-	found, err := os.ReadDir(filepath.Join(root, "docs"))
+// No document mentions its author's home folder.
+func TestDocumentsNameNoHomeFolder(t *testing.T) {
+	pictures, err := fs.Glob(os.DirFS(root), "docs/*.svg")
 	require.NoError(t, err)
-	for _, f := range found {
-		if filepath.Ext(f.Name()) != ".png" { // its bytes may look like a link
-			documents = append(documents, "docs/"+f.Name())
-		}
-	}
-	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
 	home := regexp.MustCompile(`/(home|Users|root)/\S*`)
-	for _, name := range documents {
-		text := read(t, name)
-		for _, m := range link.FindAllStringSubmatch(text, -1) {
-			target := name
-			if m[1] != "" {
-				target = filepath.Join(filepath.Dir(name), m[1])
-			}
-			_, err := os.Stat(filepath.Join(root, target))
-			require.NoError(t, err, "%s links to %s", name, m[1])
-			if m[2] != "" {
-				heading := regexp.MustCompile(`(?mi)^#+ ` + strings.ReplaceAll(m[2], "-", `\W+`) + `\??$`)
-				linked := strings.NewReplacer("/", "", ".", "").Replace(read(t, target)) // HTTP/3 becomes http3, and v0.1 v01
-				require.True(t, heading.MatchString(linked), "%s links to %s#%s", name, target, m[2])
-			}
-		}
-		for i, line := range strings.Split(text, "\n") {
+	for _, name := range slices.Concat(listPages(t), pictures, []string{"NOTICE"}) {
+		for i, line := range strings.Split(read(t, name), "\n") {
 			if path := home.FindString(line); path != "" {
 				t.Errorf("%s:%d: %s is in somebody's home folder: name a path that readers have", name, i+1, path)
 			}

@@ -43,7 +43,7 @@ func publicExamples(t *testing.T, positions *token.FileSet) map[string][]*doc.Ex
 	return byFolder
 }
 
-// copyable lists the programs in examples whose main.go the README offers for copying.
+// copyable lists the programs in examples whose main.go docs/EMBEDDING.md offers for copying.
 var copyable = []string{"policy", "resources", "router", "webserver"}
 
 // Each Example function, as the program that the documentation shows, compiles in another module. So does the main.go

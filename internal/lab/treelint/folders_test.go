@@ -85,8 +85,7 @@ func TestUpwardImportsAreFound(t *testing.T) {
 	}))
 }
 
-// The listing of internal, the diagram and internal/README.md name the same folders, the last two in the same order.
-// The README also names the packages in each folder.
+// The listing of internal and the diagram name the same folders.
 func TestFoldersHaveOneName(t *testing.T) {
 	var drawn []string
 	for _, folder := range slices.Concat(readDiagram(t)...) {
@@ -97,31 +96,23 @@ func TestFoldersHaveOneName(t *testing.T) {
 		}
 	}
 	require.ElementsMatch(t, listFolders(t, "internal"), drawn, "the listing of internal, and the diagram")
-
-	var described []string
-	row := regexp.MustCompile("(?m)^\\| `(\\w+)` \\|")
-	for _, section := range strings.Split(read(t, "internal/README.md"), "\n## ")[1:] {
-		name, text, _ := strings.Cut(section, "\n")
-		described = append(described, name)
-		var packages []string
-		for _, match := range row.FindAllStringSubmatch(text, -1) {
-			packages = append(packages, match[1])
-		}
-		require.ElementsMatch(t, listFolders(t, "internal/"+name), packages, "the listing of internal/%s, and its table", name)
-	}
-	require.Equal(t, drawn, described, "the diagram, and the headings of internal/README.md")
 }
 
-// Each folder of internal says what its job is, even if all of its code is in the packages below it.
-func TestFoldersAreCommented(t *testing.T) {
-	commented := make(map[string]bool)
-	eachFile(t, parser.PackageClauseOnly|parser.ParseComments, func(pkg string, f *ast.File) {
-		if strings.HasPrefix(f.Doc.Text(), "Package "+f.Name.Name+" ") {
-			commented[pkg] = true
-		}
-	})
+// Each package says what its job is, since no document lists the internal ones. So does each folder of internal, even if
+// all of its code is in the packages below it.
+func TestPackagesAreCommented(t *testing.T) {
+	isCommented := make(map[string]bool)
 	for _, name := range listFolders(t, "internal") {
-		require.True(t, commented["./internal/"+name], "internal/%s has no package comment: add a doc.go", name)
+		isCommented["./internal/"+name] = false
+	}
+	eachFile(t, parser.PackageClauseOnly|parser.ParseComments, func(pkg string, f *ast.File) {
+		isProgram := f.Name.Name == "main" && f.Doc != nil
+		isCommented[pkg] = isCommented[pkg] || isProgram || strings.HasPrefix(f.Doc.Text(), "Package "+f.Name.Name+" ")
+	})
+	for pkg, ok := range isCommented {
+		if !ok {
+			t.Errorf("%s has no package comment: add a doc.go", pkg)
+		}
 	}
 }
 
