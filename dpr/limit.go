@@ -15,6 +15,9 @@ import (
 // a host can afford to overbook while many handshakes are overdue.
 //
 // With BPF the kernel keeps the places, by the same rules; see internal/datapath/bpf/src/limit.h.
+//
+// The full host cannot keep the SYN itself, since that would look like silence to the entry host. nftables' "ct count"
+// cannot do the counting: a few half-open handshakes would block a server for a minute.
 
 // fullMark is in the urgent pointer of a refusal, and says that the host is full. An entry host that does not know the mark
 // merely tries the next host.

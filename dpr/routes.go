@@ -14,6 +14,14 @@ import (
 // A routeCache gives a control.Carrier the routes of open TCP connections, and takes them back. A connection gets its route
 // after a few segments, or at its first query. It loses the route at its next SYN, FIN or reset, so the engine follows each
 // end as it does without a Carrier. Callers hold the lock of the entry's shard. The nil routeCache gives no routes.
+//
+// A route costs system calls, which is why a short connection gets none. Carrying has these costs:
+//
+//   - The engine judges a FIN or a reset by the last sequence number that it saw, and one that does not fit causes a
+//     query. So after an upload of more than 64 KB, the entry host learns of the end a second later, or up to 15 s later
+//     if the server closes slowly.
+//   - Only a review learns that a carried flow is busy, so the idle time in a list of flows may be up to 15 s too long.
+//   - The switch to the route reorders segments once, and TCP may repeat a few.
 type routeCache struct {
 	carrier control.Carrier
 	table   *trackedFlows

@@ -16,6 +16,9 @@ import (
 //
 // Each host finds the failover peers by itself, from the reports that it gets. While hosts hear different peers, more
 // than three may take themselves for failover peers.
+//
+// Limit: if a host fails while many routers are stopped, its takeover may come 10 s late. In a cluster of 14 hosts or
+// more, it may not come at all if most routers are stopped.
 
 // maxFailoverPeers is the number of a host's failover peers. With three, one remains if two fail together with the
 // host.

@@ -38,7 +38,7 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 	w.closeFlows(flows)
 }
 
-// mayReset lists the exceptions that docs/FAULTS.md has under "Limits" and "Rare coincidences".
+// mayReset lists the exceptions that "Limits" in docs/FAULTS.md has, and those that the comments of this package accept.
 func (w *world) mayReset(entry, server *host) bool {
 	r := entry.router
 	last := &r.table[server.n]

@@ -53,11 +53,10 @@ var countNames = [...]string{
 // At all times, no reset goes to a flow whose serving host lives and can be reached, and no host is declared dead
 // unless it was out of reach for DeadAfter and the judge has a quorum. No takeover is announced while a
 // peer that responds to the standby hears the owner, and among three or more hosts a lossy one takes over no healthy
-// one. The exceptions are the limits in
-// docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
-// host's reports do not get through; the serving host does not sync for GracePeriod; or it was declared dead with good
-// reason, and has not reported since. Or just two hosts cannot reach each other, both proxy the address, and
-// the flow began at the one that the other does not know or has declared dead.
+// one. The exceptions are the known limits (see mayReset): the entry host has no running router; it has started
+// without pinned state, and the serving host's reports do not get through; the serving host does not sync for
+// GracePeriod; or it was declared dead with good reason, and has not reported since. Or just two hosts cannot reach each
+// other, both proxy the address, and the flow began at the one that the other does not know or has declared dead.
 //
 // After the faults, a live host's address is held by that host alone. A dead host's is held by exactly one other,
 // while there is a quorum and the takeover has not ended. That of a retired host, or one that a stranger has, is

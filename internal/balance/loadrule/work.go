@@ -7,6 +7,13 @@ import (
 
 // Work counts the flows on which a host's server is working, as far as their packets show that. It is the measure of load
 // that the default policy uses. Both datapaths and the simulator follow these definitions.
+//
+// The number of open connections would mislead (TestIdleSocketsAreNoWork): a server that reloads closes its idle ones, and
+// has as much work as before.
+//
+// Limit: requests that take longer than PushTime look like long polls if they follow each other on an old connection. A
+// download that pauses for WorkTime looks idle afterwards, if its request is older than YoungTime. The first request after
+// a TLS handshake is often missed.
 type Work struct {
 	// Active counts TCP connections and UDP sessions. One of them is active for about WorkTime after each of these events,
 	// unless it ends sooner:

@@ -1,4 +1,5 @@
-// Package statefile writes the files that a router leaves for the next one.
+// Package statefile writes the files that a router leaves for the next one. It replaces a file at once, and never
+// through a symbolic link.
 package statefile
 
 import (

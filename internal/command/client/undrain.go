@@ -27,7 +27,7 @@ func undrainCommand() *cobra.Command {
 		Long: `End the drain of a host, and those of all its services. With --service, end only the drain of that service.
 With --wait, the drain ends only once each server counts as healthy, and has passed a check that began after
 this command. Services of weight 0 are skipped. The command then succeeds as soon as all running peers know of
-that. Otherwise it fails with the reason, and the host stays drained.`,
+that. Otherwise it fails with the reason, and the host stays drained. The peers have ten seconds beyond --timeout.`,
 	}
 	findTarget := targetFlags(cmd)
 	wait := cmd.Flags().Bool("wait", false, "wait until its servers pass their checks, and then until its peers know")
@@ -88,6 +88,8 @@ const (
 )
 
 // undrainWhenHealthy is "undrain --wait". It returns the host's view afterwards.
+//
+// The command does the waiting, and not the router, so that an interrupted command leaves no pending action behind.
 func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Duration) (*inspect.Host, error) {
 	began := time.Now()
 	first, err := t.view(ctx)

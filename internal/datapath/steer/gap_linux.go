@@ -20,6 +20,8 @@ const gapTable = "carom_gap"
 //
 // A call replaces the last one's hold, and one without interfaces ends it. It also ends after 30 s, in case the router
 // has died.
+//
+// Limit: if an interface is made anew before the router has noticed that it was gone, redirected connections may break.
 func HoldReplies(interfaces []string, services []dpr.Service) error {
 	return withNftables(func(c *nft.Client) error {
 		if len(interfaces) == 0 {

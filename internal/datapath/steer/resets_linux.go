@@ -31,6 +31,9 @@ import (
 // The filters leave all other packets alone. They outlive a killed router, whose host must go on serving. That host
 // needs arriving resets too, or a client that has lost its socket could not use its port again. So the filter also sends
 // a spare copy to lo, which the kernel ignores unless rules deliver it.
+//
+// Limit: that copy passes the output chain, with the mark 0xca800015. It is lost if the chain drops it, if the interface
+// is no Ethernet, or if replies leave by another. A client that dials from the same port then waits for the next router.
 
 const (
 	// resetHandle is the handle of both filters.

@@ -18,7 +18,7 @@ type Exclusion struct {
 	Host    string `json:"host"`
 	// Frontend is valid if only the connections to that frontend are affected.
 	Frontend netip.Addr `json:"frontend,omitzero"`
-	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
+	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/TROUBLESHOOTING.md lists them.
 	Reason string `json:"reason"`
 	// Why is the reason in words.
 	Why string `json:"why"`

@@ -68,6 +68,8 @@ func (t UDPTimeouts) Review(f UDPFacts) (_ Action, changesIn time.Duration) {
 // ReviewTimedOut decides about a redirected flow whose client has been silent for its timeout. The client may only be
 // listening, and the entry host sees no replies. So the flow stays until its serving host reports it gone, or has left
 // several queries in a row unanswered. round is the time since the last review.
+//
+// An entry host that is short of room forgets its flows without a query, and so does one whose peer's release lacks it.
 func (t UDPTimeouts) ReviewTimedOut(f UDPFacts, round time.Duration, server *Peer, now time.Duration) Action {
 	const queries = 3
 	patience := max(queries*t.New, unresponsiveAfter)
@@ -90,6 +92,8 @@ func HasSentSince(idle, silence time.Duration) bool {
 
 // WithTimeLeft returns the state and the idle time of a flow that expires after some more silence. That is all that
 // the kernel's sets tell the next router. A flow near its end passes for a new one, until its next datagram.
+//
+// Limit: such a restart also counts a session as a lookup again, unless it has had three replies in quick succession.
 func (t UDPTimeouts) WithTimeLeft(left time.Duration) (_ flowstate.State, idle time.Duration) {
 	if left <= t.New {
 		return flowstate.UDPNew, t.New - left

@@ -32,8 +32,8 @@ var notOurs = []string{
 	"ExternalIP", "healthCheckNodePort", "hostPort", "loadBalancerIP",
 	// Options of systemd.
 	"LogRateLimitBurst", "PrivateUsers", "ProcSubset", "SocketBindDeny",
-	// A field of "go list".
-	"TestGoFiles",
+	// A field of "go list", and one of gRPC.
+	"TestGoFiles", "MaxConnectionAge",
 	// Packages that only the documents' examples import, and a product.
 	"fasthttp", "grpc", "h2c", "http3", "keepalive", "netutil", "wgtun", "Socket.IO",
 	// Variables in examples.

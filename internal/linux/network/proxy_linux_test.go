@@ -36,7 +36,7 @@ func TestOnLinkPrefix(t *testing.T) {
 	}
 }
 
-// A host that could not list its addresses used to start without that network, and never took over there.
+// A host that cannot list its addresses must not start without that network, since it would never take over there.
 func TestOpenProxiesPassesOnFailures(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "192.0.2.7/24")
 	for in := range lab.Injections(t) {

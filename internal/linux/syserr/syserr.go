@@ -1,4 +1,4 @@
-// Package syserr sorts the errors of system calls.
+// Package syserr sorts the errors of system calls, so that callers can ignore the harmless ones.
 package syserr
 
 import (

@@ -75,7 +75,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 }
 
 // The last packet of a handshake may reach a host that has just got the address back, and holds it. The serving
-// host then has only a half-open connection, which used to be reset when the hold ended.
+// host then has only a half-open connection, which must not be reset when the hold ends.
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[control.SocketState]int{control.SocketOpening: 1, control.SocketGone: 0} {
 		withPeer(t, func(t *testing.T, a *ManualRun, s *stub) {

@@ -62,7 +62,7 @@ func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
 	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
 }
 
-// Peers used to take over an address that was only in a host's configuration.
+// Peers must not take over an address that is only in a host's configuration.
 func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	both := spectest.Addrs("192.0.2.1", "192.0.2.77")
 	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
