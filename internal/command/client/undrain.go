@@ -88,8 +88,6 @@ const (
 )
 
 // undrainWhenHealthy is "undrain --wait". It returns the host's view afterwards.
-//
-// The command does the waiting, and not the router, so that an interrupted command leaves no pending action behind.
 func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Duration) (*inspect.Host, error) {
 	began := time.Now()
 	first, err := t.view(ctx)

@@ -104,12 +104,13 @@ func findDeadLinks(t *testing.T, tree fs.FS, files []string) (complaints []strin
 	for _, file := range files {
 		content, err := fs.ReadFile(tree, file)
 		require.NoError(t, err)
-		if isBinary := bytes.IndexByte(content, 0) >= 0; isBinary {
+		isBinary, isPage := bytes.IndexByte(content, 0) >= 0, path.Ext(file) == ".md"
+		if isBinary || !isPage && !bytes.Contains(content, []byte(".md")) {
 			continue
 		}
 		for i, line := range strings.Split(string(content), "\n") {
 			var links []link
-			if path.Ext(file) == ".md" {
+			if isPage {
 				links = listLinks(file, line)
 			} else if strings.Contains(line, ".md") { // the pattern is too slow for the whole tree
 				links = listPointers(tree, line)

@@ -36,6 +36,8 @@ var notOurs = []string{
 	"TestGoFiles", "MaxConnectionAge",
 	// Packages that only the documents' examples import, and a product.
 	"fasthttp", "grpc", "h2c", "http3", "keepalive", "netutil", "wgtun", "Socket.IO",
+	// A placeholder.
+	"examples/NAME",
 	// Variables in examples.
 	"app", "cluster.Table", "cluster.Watch", "conn", "ctx", "device", "engine", "fallback.Pick", "idleSince",
 	"inFlight", "router.Run", "server",
