@@ -32,7 +32,7 @@ func (s ownSockets) Close() error             { return errors.Join(unix.Close(s.
 // The sockets get a mark only if the guide says so.
 func TestTheGuidesOwnSender(t *testing.T) {
 	t.Parallel()
-	guide, err := os.ReadFile("../../docs/EMBEDDING.md")
+	guide, err := os.ReadFile("../../docs/ENGINE.md")
 	require.NoError(t, err)
 	offer := regexp.MustCompile("(?s)replace `raw.Open` with.*?\n#").FindString(string(guide))
 	var mark uint32
