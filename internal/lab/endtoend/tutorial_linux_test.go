@@ -1,0 +1,139 @@
+package endtoend
+
+import (
+	"fmt"
+	"io"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// logIn gives a shell the host name $1, and empty folders of its own wherever the tutorial or carom writes.
+const logIn = `hostname "$1"
+mount -t bpf bpf /sys/fs/bpf
+for folder in /usr/local/bin /run /etc; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+exec bash`
+
+// standIns replace the two commands that need a network. The hosts' homes are named by their addresses.
+const standIns = `go() { [ "$*" = "install github.com/carom-dpr/carom/examples/carom@latest" ] && cp "$BUILT" "$GOBIN/carom"; }
+scp() { local to=${3#root@}; cp "$1" "$2" "../${to%:}/"; }`
+
+// A terminal is a shell on one of the tutorial's machines. Its jobs end with it.
+type terminal struct {
+	*host
+	shell    *lab.Process
+	keyboard io.Writer
+}
+
+// openTerminal adds a machine to the lab, with a home in the folder homes.
+func openTerminal(t *testing.T, l *lab.Lab, homes, name, addr string) *terminal {
+	built, err := buildCommand()
+	require.NoError(t, err)
+	h, err := l.AddHostWithPorts(name, port(lab.LAN, addr+"/24"))
+	require.NoError(t, err)
+	require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("192.0.2.1")))
+	cmd := exec.Command("unshare", "--mount-proc", "--uts", "--pid", "--kill-child", "sh", "-ec", logIn, "sh", name)
+	cmd.Dir = filepath.Join(homes, addr)
+	cmd.Env = []string{"PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=" + cmd.Dir, "BUILT=" + built}
+	require.NoError(t, os.Mkdir(cmd.Dir, 0o700))
+	keyboard, err := cmd.StdinPipe()
+	require.NoError(t, err)
+	term := &terminal{host: &host{machine: machine{h, t}}, shell: h.SpawnForTest(t, cmd), keyboard: keyboard}
+	term.mustEnter(standIns)
+	return term
+}
+
+// enter types a command, and returns its output and whether it has succeeded.
+func (term *terminal) enter(command string) (output string, ok bool) {
+	term.t.Helper()
+	earlier := len(term.shell.Output())
+	_, err := fmt.Fprintf(term.keyboard, "{ %s\n} </dev/null; echo \"<status $?>\"\n", command)
+	require.NoError(term.t, err, term.shell.Output())
+	ending := regexp.MustCompile(`(?s)(.*)<status (\d+)>\n`)
+	hasEnded := func() bool { return term.shell.HasEnded() || ending.MatchString(term.shell.Output()[earlier:]) }
+	require.Eventually(term.t, hasEnded, waitLimit, 10*time.Millisecond, "%s: %s", term.Name(), command)
+	m := ending.FindStringSubmatch(term.shell.Output()[earlier:])
+	require.NotNil(term.t, m, "the shell of %s has ended: %s", term.Name(), term.shell.Output())
+	return m[1], m[2] == "0"
+}
+
+func (term *terminal) mustEnter(command string) {
+	term.t.Helper()
+	out, ok := term.enter(command)
+	require.True(term.t, ok, "%s: %s\n%s", term.Name(), command, out)
+}
+
+// awaitOutput repeats a command until it prints what the tutorial shows, as a reader does who was too quick.
+func (term *terminal) awaitOutput(command, shown string) {
+	term.t.Helper()
+	await(term.t, fmt.Sprintf("%s prints on %s\n%s", command, term.Name(), shown), func() (string, bool) {
+		out, ok := term.enter(command)
+		return out, ok && withoutFigures(out) == withoutFigures(shown)
+	})
+}
+
+// withoutFigures removes the counts, ports and times from a text, and keeps the hosts' names and addresses.
+func withoutFigures(text string) string {
+	text = regexp.MustCompile(`\b\d[\w.]*`).ReplaceAllStringFunc(text, func(figure string) string {
+		if _, err := netip.ParseAddr(figure); err == nil {
+			return figure
+		}
+		return "0"
+	})
+	text = regexp.MustCompile(`; the open connections decided[^.]*`).ReplaceAllString(text, "") // if the download seems idle
+	return strings.Join(strings.Fields(strings.ReplaceAll(text, "connections", "connection")), " ")
+}
+
+// The commands of docs/TUTORIAL.md run as they are written, and print what it shows.
+func TestTutorial(t *testing.T) {
+	lab.Require(t)
+	for _, program := range []string{"unshare", "bash", "busybox", "curl", "openssl"} {
+		skip.Without(t, program)
+	}
+	t.Parallel()
+	homes := t.TempDir()
+	l := lab.NewForTest(t)
+	_, err := l.AddHostWithPorts("gateway", port(lab.LAN, "192.0.2.1/24"))
+	require.NoError(t, err)
+	client := openTerminal(t, l, homes, "client", "192.0.2.9")
+	h1 := openTerminal(t, l, homes, "h1", "192.0.2.11")
+	h2 := openTerminal(t, l, homes, "h2", "192.0.2.12")
+	prompts := map[string][]*terminal{"client$": {client}, "h1#": {h1}, "both#": {h1, h2}}
+
+	text, err := os.ReadFile("../../../docs/TUTORIAL.md")
+	require.NoError(t, err)
+	// In a block, the lines after a command are its output, up to the next prompt or the end.
+	steps := regexp.MustCompile("(?m)^(\\w+[$#]) (.*)\n((?:[^`$#\n]+\n)*)").FindAllStringSubmatch(string(text), -1)
+	var answers []string // to the requests that have dialled h1
+	for _, step := range steps {
+		prompt, command, shown := step[1], step[2], step[3]
+		require.Contains(t, prompts, prompt)
+		for _, term := range prompts[prompt] {
+			switch {
+			case shown != "":
+				term.awaitOutput(command, shown)
+			case term == client && strings.HasSuffix(command, "&"):
+				// A reader takes seconds between two commands, so the download meets no other request.
+				h1.awaitMetric(`carom_connections{service="web"}`, 0)
+				term.mustEnter(command)
+				h1.awaitMetric(`carom_connections{service="web"}`, 1)
+			default:
+				term.mustEnter(command)
+			}
+		}
+		if command == "curl -s http://192.0.2.11:8000/" {
+			answers = append(answers, strings.TrimSpace(shown))
+		}
+	}
+	require.Equal(t, []string{"h1", "h2"}, answers, "h1 serves a request, and redirects one")
+}
