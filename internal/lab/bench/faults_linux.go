@@ -26,6 +26,15 @@ const (
 	finishLimit   = time.Minute
 )
 
+// eventNames lists the names that -events takes.
+func eventNames() string {
+	var names []string
+	for _, e := range events {
+		names = append(names, e.name)
+	}
+	return strings.Join(names, ", ")
+}
+
 // selectEvents returns the events in the list. If it is empty, it returns all, or the short ones.
 func selectEvents(list string, short bool) (chosen []event, err error) {
 	for _, e := range events {
@@ -35,7 +44,7 @@ func selectEvents(list string, short bool) (chosen []event, err error) {
 	}
 	for name := range strings.SplitSeq(list, ",") {
 		if list != "" && !slices.ContainsFunc(chosen, func(e event) bool { return listIncludes(name, e.name) }) {
-			return nil, fmt.Errorf("there is no event %q, see docs/FAULTS.md", name)
+			return nil, fmt.Errorf("there is no event %q: choose from %s", name, eventNames())
 		}
 	}
 	return chosen, nil

@@ -48,7 +48,7 @@ func TestSelectEvents(t *testing.T) {
 	require.NotContains(t, names("", true), "away")
 	require.Equal(t, []string{"kill", "away"}, names("away, kill", true))
 	_, err := selectEvents("kill,quake", false)
-	require.ErrorContains(t, err, `no event "quake"`)
+	require.ErrorContains(t, err, `no event "quake": choose from none, reload, deploy, kill`)
 }
 
 func TestLongestEventsStartFirst(t *testing.T) {

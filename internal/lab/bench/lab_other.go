@@ -11,6 +11,8 @@ var errLinux = errors.New("this needs network namespaces, so it runs only on Lin
 
 func runIfChild() {}
 
+func eventNames() string { return "none, since they need Linux" }
+
 func runLab(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runWeb(context.Context, *options) error { return errLinux }

@@ -18,8 +18,13 @@
 //
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
-// writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
-// writes docs/EVALUATION.md and its plots, in about 45 minutes, or with -short in five.
+// writes all samples. -web takes about 45 minutes, or five with -short, and -out keeps its picture.
+//
+// In -faults, 75 % of the connections dial the first host. Long connections are echo sessions, downloads, uploads, and
+// HTTP requests and upgrades through nginx. All transfer data ten times a second, and every byte is checked. Beside
+// them run up to 100 UDP sessions, whose server refuses unknown ones, as a TURN server does. [faultResult] explains the
+// columns, and [faultResult.meetsTarget] what an event must achieve. With -parked, each server needs an open file for
+// each of its connections, so heed "ulimit -Hn".
 //
 // Exit status: 0 for success, 1 if a measurement failed, the soak found a leak or a fault missed its
 // target, 2 for invalid arguments.
@@ -58,7 +63,7 @@ type options struct {
 	ipv6, short           bool
 	gossip, containers    bool
 	userspace, requests   bool
-	json, doc             string
+	json                  string
 }
 
 func parseOptions() *options {
@@ -72,10 +77,10 @@ func parseOptions() *options {
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.million, "million", false, "open a million connections, restart each router, and let a host die and return; the kernel needs 9 GB")
-	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
+	flag.BoolVar(&o.web, "web", false, "measure web clusters under load, compared with DNS alone and HAProxy")
 	flag.StringVar(&o.scenarios, "scenarios", "examples/simulate/scenarios/web-*.json", "scenario files of the web clusters")
-	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
-	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
+	flag.StringVar(&o.out, "out", "", "write the picture of the web clusters, evaluation.svg, into this folder")
+	flag.StringVar(&o.from, "from", "", "print the report of the web clusters again, from this file of an earlier -json")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians. With 0, -lab measures only its comparisons")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
@@ -100,7 +105,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -restart compare its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), of -million (1,000,000), or that stay open during -lab (none)")
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
-	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
+	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated: "+eventNames())
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for -lab, the faults and -million")
@@ -114,7 +119,6 @@ func parseOptions() *options {
 	})
 	flag.BoolVar(&o.short, "short", false, "run fewer faults or web clusters, with fewer connections and in less time")
 	flag.StringVar(&o.json, "json", "", "write the report as JSON to this file")
-	flag.StringVar(&o.doc, "doc", "", "write the report into its section of this document")
 	flag.Parse()
 	return o
 }

@@ -13,8 +13,7 @@ import (
 	"unicode/utf8"
 )
 
-// A report is the result of a run. It is written as Markdown, to the terminal or a section of a
-// document, and as JSON.
+// A report is the result of a run. It is written as Markdown, and as JSON.
 type report struct {
 	Name        string        `json:"name"`
 	Command     string        `json:"command"`
@@ -247,48 +246,14 @@ func writeTable(b *bytes.Buffer, lines [][]string) {
 	b.WriteByte('\n')
 }
 
-// save writes the report to standard output, and if the options say so as JSON to a file, and into its
-// section of a document.
+// save writes the report to standard output, and as JSON to a file if the options name one.
 func (r *report) save(o *options) error {
-	if err := r.write(os.Stdout); err != nil {
+	if err := r.write(os.Stdout); err != nil || o.json == "" {
 		return err
 	}
-	if o.json != "" {
-		b, err := json.MarshalIndent(r, "", "\t")
-		if err != nil {
-			return err
-		}
-		if err := os.WriteFile(o.json, append(b, '\n'), 0o644); err != nil {
-			return err
-		}
-	}
-	if o.doc == "" {
-		return nil
-	}
-	doc, err := os.ReadFile(o.doc)
+	b, err := json.MarshalIndent(r, "", "\t")
 	if err != nil {
 		return err
 	}
-	if doc, err = r.insertInto(doc); err != nil {
-		return fmt.Errorf("%s: %w", o.doc, err)
-	}
-	return os.WriteFile(o.doc, doc, 0o644)
-}
-
-// insertInto puts the report between the marks of its section.
-func (r *report) insertInto(doc []byte) ([]byte, error) {
-	begin, end := fmt.Sprintf("<!-- %s: begin -->\n", r.Name), fmt.Sprintf("<!-- %s: end -->\n", r.Name)
-	head, rest, ok := bytes.Cut(doc, []byte(begin))
-	if !ok {
-		return nil, fmt.Errorf("there is no line %q", strings.TrimSpace(begin))
-	}
-	_, tail, ok := bytes.Cut(rest, []byte(end))
-	if !ok {
-		return nil, fmt.Errorf("there is no line %q", strings.TrimSpace(end))
-	}
-	var b bytes.Buffer
-	if err := r.write(&b); err != nil {
-		return nil, err
-	}
-	return slices.Concat(head, []byte(begin+"\n"), b.Bytes(), []byte("\n"+end), tail), nil
+	return os.WriteFile(o.json, append(b, '\n'), 0o644)
 }

@@ -33,7 +33,7 @@ func TestRatiosPairRounds(t *testing.T) {
 	require.True(t, math.IsNaN(tab.ratios("echo", "µ", "b").median()), "a round is missing")
 }
 
-func TestReportGoesIntoItsSection(t *testing.T) {
+func TestReportAsMarkdown(t *testing.T) {
 	tab := newTable("t", []string{"upload", "download"}, []string{"µ", "b"})
 	tab.add("upload", "µ", 1)
 	tab.add("upload", "µ", 3)
@@ -41,21 +41,11 @@ func TestReportGoesIntoItsSection(t *testing.T) {
 	r := &report{Name: "lab", Command: "c", Time: "now", Tables: []*table{tab}}
 	r.addEstimate("x", samples{1, 2, 3, 4, 5, 6})
 	r.addEstimate("no pairs", nil)
-	doc, err := r.insertInto([]byte("a\n<!-- lab: begin -->\nold\n<!-- lab: end -->\nz\n"))
-	require.NoError(t, err)
-	text := string(doc)
-	require.NotContains(t, text, "old")
+	var b bytes.Buffer
+	require.NoError(t, r.write(&b))
+	text := b.String()
 	require.Contains(t, text, "| t        |    µ |    b |\n| -------- | ---: | ---: |\n| upload   | 2.00 | 8.00 |\n| download |    – |    – |\n")
-	require.Regexp(t, `\| x +\| +3.50 \| +1.00 to 6.00 \|\n\n`, text)
-
-	again, err := r.insertInto(doc)
-	require.NoError(t, err)
-	require.True(t, bytes.Equal(doc, again), "writing it twice changes nothing")
-
-	_, err = r.insertInto([]byte("<!-- lab: begin -->\n"))
-	require.ErrorContains(t, err, "lab: end")
-	_, err = r.insertInto(nil)
-	require.ErrorContains(t, err, "lab: begin")
+	require.Regexp(t, `\| x +\| +3.50 \| +1.00 to 6.00 \|\n$`, text)
 }
 
 func TestListIncludes(t *testing.T) {

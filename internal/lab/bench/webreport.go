@@ -1,11 +1,9 @@
 package main
 
 import (
-	"bytes"
 	"encoding/json"
 	"fmt"
-	"iter"
-	"math"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -15,41 +13,26 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/sim/chart"
 )
 
-const evaluationHead = `# Evaluation
+// webNotes say how all web clusters are measured.
+var webNotes = []string{
+	"Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. " +
+		"Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow.",
+	"HAProxy runs on one more host, in TCP mode with `balance leastconn`, and always knows the load. It splices downloads. " +
+		"carom has its default settings. *Without prices* is the policy `least-connections:price=ignore`, and *by connections alone* " +
+		"is `least-connections:count=open`. *One queue for all* is calculated; no balancer can do much better.",
+	"Tables show the medians of a scenario's runs, and comparisons take a ratio within each run first. " +
+		"The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. " +
+		"Routers in user space have a cluster of their own, which idles on the same cores during the other runs.",
+	"A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. " +
+		"Packets are those of all hosts and clients, including load notices. " +
+		"Only finished requests count, so overloaded hosts with DNS alone look faster and costlier than they are.",
+	"At sites, each of three hosts has a subnet of its own, behind a source filter, so replies return through the entry host. " +
+		"Service times vary by half there. With `zipf:s=1.6`, two thirds of the clients dial one host.",
+	"Numbers in brackets name the sources in docs/PERFORMANCE.md.",
+}
 
-This page compares web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
-
-Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. It splices downloads. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
-
-`
-
-const evaluationResults = `## Results
-
-Most scenarios with a target run five times, and the tables show the medians. The summary takes a ratio within each run first, so it can differ from the ratio of two medians. The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. Only finished requests count, so overloaded hosts with DNS alone look faster and costlier than they are. Routers in user space have a cluster of their own, which idles on the same cores during the other runs. The scenarios are described below the tables.
-
-`
-
-const evaluationUserspace = `Routers in user space need spare processor time. On a busy machine, they fall further behind HAProxy.
-
-`
-
-const evaluationSites = `## Rented machines
-
-Here each of three hosts has a subnet of its own, behind a source filter, so replies return through the entry host. Service times vary by half. *Without prices* is the policy ` + "`least-connections:price=ignore`. With `zipf:s=1.6`" + `, two thirds of the clients dial one host.
-
-`
-
-const evaluationTail = `## The simulator
-
-` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since its timers are never late. It runs the routers' own code for load notices and for choosing hosts.
-
-## Sources
-
-1. Colajanni, Yu, Dias: *Analysis of task assignment policies in scalable distributed web-server systems*, IEEE TPDS 9(6), 1998.
-2. Huston: *The resolvers we use*, APNIC Labs.
-3. Alzoubi, Rabinovich, Spatscheck: *The anatomy of LDNS clusters*, WWW 2013.
-4. Stenberg's test of getaddrinfo, 2005; RFC 3484, section 6, rule 9.
-`
+// webColumns are all balancers, in the order of the tables.
+var webColumns = []string{byDNS, byHAProxy, byHTTPMode, byCarom, byTUN, byConns, byNoPrices, byChecked, byOwnLoad, byOneQueue}
 
 // An evaluation has all measurements of web clusters.
 type evaluation struct {
@@ -80,217 +63,99 @@ func (e *evaluation) save(file string) error {
 	return os.WriteFile(file, text, 0o644)
 }
 
-// rewriteEvaluation writes the document again, from a saved evaluation.
-func rewriteEvaluation(o *options) error {
-	text, err := os.ReadFile(o.from)
+// readEvaluation reads a saved evaluation.
+func readEvaluation(file string) (*evaluation, error) {
+	text, err := os.ReadFile(file)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	var e evaluation
 	if err := json.Unmarshal(text, &e); err != nil {
-		return fmt.Errorf("%s: %w", o.from, err)
+		return nil, fmt.Errorf("%s: %w", file, err)
 	}
-	return e.write(o.out)
+	return &e, nil
 }
 
-// write writes the document and its plots into a folder.
-func (e *evaluation) write(out string) error {
-	studies := e.Studies
-	var b bytes.Buffer
-	fmt.Fprintf(&b, evaluationHead, e.Command, e.Date, &e.Machine)
-	panels, err := e.drawPanels()
-	if err != nil {
+// write writes the report as Markdown. If a folder is given, the picture goes there.
+func (e *evaluation) write(w io.Writer, folder string) error {
+	if err := e.report().write(w); err != nil || folder == "" {
 		return err
 	}
-	if len(panels) > 0 {
-		if err := chart.Save(filepath.Join(out, "evaluation.svg"), panels); err != nil {
-			return err
-		}
-		b.WriteString("![Response times, throughput and waits with DNS alone, HAProxy and carom](evaluation.svg)\n\n")
+	panels, err := e.drawPanels()
+	if err != nil || len(panels) == 0 {
+		return err
 	}
-	b.WriteString("## Summary\n\n")
-	targets := [][]string{{"target", "wanted", "median", "all runs", ""}}
-	for i := range studies {
-		targets = append(targets, studies[i].targets()...)
-	}
-	writeTable(&b, targets)
-	b.WriteString(evaluationResults)
-	names := []string{byDNS, byHAProxy, byCarom, byOneQueue}
-	e.writeResults(&b, "median, ms", names, medianOf)
-	e.writeResults(&b, "99th percentile, ms", names, p99Of)
-	e.writeResults(&b, "99th percentile of the wait, ms", []string{byDNS, byHAProxy, byHTTPMode, byCarom, byOneQueue}, waitOf)
-	e.writeUserspace(&b)
-	e.writeCosts(&b)
-	var atSites []webStudy
-	for _, s := range studies {
-		if s.Scenario.Sites > 0 {
-			atSites = append(atSites, s)
-		} else {
-			s.describe(&b)
-		}
-	}
-	writeSites(&b, atSites)
-	b.WriteString(evaluationTail)
-	return os.WriteFile(filepath.Join(out, "EVALUATION.md"), b.Bytes(), 0o644)
+	return chart.Save(filepath.Join(folder, "evaluation.svg"), panels)
 }
 
-// targets returns the summary's rows: the study's targets for each cell, and those for the throughput beyond the limit.
-func (s *webStudy) targets() (rows [][]string) {
-	for _, c := range s.Cells {
-		add := func(what string, limit float64, got samples) {
-			if limit == 0 {
-				return
-			} else if len(got) == 0 {
-				got = samples{math.NaN()} // not measured, and so not met
+// report returns all figures of all scenarios and balancers.
+func (e *evaluation) report() *report {
+	r := &report{Command: e.Command, Time: e.Date, Machine: e.Machine, Notes: slices.Clone(webNotes)}
+	for _, s := range e.Studies {
+		r.Notes = append(r.Notes, fmt.Sprintf("**%s.** %s", s.Title, s.Note))
+	}
+	median, p99 := e.tabulate("median, ms", results(medianOf)), e.tabulate("99th percentile, ms", results(p99Of))
+	cpu := e.tabulate("CPU per request, µs", ownCosts(cpuOf))
+	r.Tables = []*table{
+		median,
+		e.tabulate("90th percentile, ms", results(p90Of)),
+		p99,
+		e.tabulate("99th percentile of the wait, ms", results(waitOf)),
+		e.tabulate("served ÷ capacity", results(servedOf)),
+		cpu,
+		e.tabulate("packets per request", ownCosts(func(c cost) float64 { return c.Packets })),
+		e.tabulate("redirected, %", costs(func(c cost) float64 { return 100 * c.Redirected })),
+		e.tabulate("failed, %", costs(func(c cost) float64 { return 100 * c.Failed })),
+	}
+	for _, t := range []*table{median, p99, cpu} {
+		for _, row := range t.Rows {
+			for _, column := range []string{byCarom, byTUN} {
+				r.addEstimate(fmt.Sprintf("%s: %s: %s ÷ %s", row, t.Title, column, byHAProxy), t.ratios(row, column, byHAProxy))
 			}
-			rows = append(rows, []string{
-				s.label(c) + ": " + what, "≤ " + formatNumber(limit), formatNumber(got.median()),
-				got.formatRange(), formatMet(got.median() <= limit),
-			})
 		}
-		ratio := func(rival string, of func(sim.Result) float64) samples {
-			return extract(c.results(byCarom), of).dividedBy(extract(c.results(rival), of))
-		}
-		if c.Scenario.Load > 1 {
-			add("capacity ÷ served", 1.03, extract(c.Simulated[byOneQueue], servedOf).dividedBy(extract(c.Got[byCarom], servedOf)))
-		}
-		add("median ÷ HAProxy's", s.Targets.Median, ratio(byHAProxy, medianOf))
-		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(byHAProxy, p99Of))
-		add("99th percentile of the wait ÷ HAProxy's", s.Targets.WaitP99, ratio(byHAProxy, waitOf))
-		add("99th percentile ÷ that of DNS alone", s.Targets.P99OfDNS, ratio(byDNS, p99Of))
-		add("90th percentile ÷ that of DNS alone", s.Targets.P90OfDNS, ratio(byDNS, p90Of))
-		add("90th percentile ÷ that without prices", s.Targets.P90OfNoPrices, ratio(byNoPrices, p90Of))
-		if c.Scenario.Unanswered != "" {
-			add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
-		}
-		if c.Scenario.Protocol == "HTTP/2" {
-			withOwnLoad := extract(c.results(byOwnLoad), p99Of).dividedBy(extract(c.results(byDNS), p99Of))
-			add("the same with Service.Load", s.Targets.P99OfDNS, withOwnLoad)
-		}
-		add("CPU ÷ HAProxy's", s.Targets.CPU, extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)))
-		beyondDNS := func(run cost) float64 { return run.Failed - c.cost(byDNS).Failed }
-		add("share failed − that of DNS alone", s.Targets.FailedBeyondDNS, extract(c.Costs[byCarom], beyondDNS))
 	}
-	return rows
+	return r
 }
 
-func (s samples) formatRange() string {
-	return formatNumber(slices.Min(s)) + " to " + formatNumber(slices.Max(s))
+// A webFigure returns one value for each run of a cell with a balancer.
+type webFigure func(c *webCell, balancer string) samples
+
+func results(of func(sim.Result) float64) webFigure {
+	return func(c *webCell, balancer string) samples { return extract(c.results(balancer), of) }
 }
 
-// writeUserspace writes the table that compares the routers in user space with HAProxy.
-func (e *evaluation) writeUserspace(b *bytes.Buffer) {
-	lines := [][]string{{byTUN + " ÷ " + byHAProxy, "median", "in all runs", "99th percentile", "CPU"}}
-	for s, c := range e.listedCells() {
-		if !c.Scenario.Userspace {
-			continue
+func costs(of func(cost) float64) webFigure {
+	return func(c *webCell, balancer string) samples { return extract(c.Costs[balancer], of) }
+}
+
+// ownCosts is like costs, but has no values if the balancers have run at the same time.
+func ownCosts(of func(cost) float64) webFigure {
+	return func(c *webCell, balancer string) samples {
+		if runsAtOnce(c.Scenario) {
+			return nil
 		}
-		ratio := func(of func(sim.Result) float64) samples {
-			return extract(c.Got[byTUN], of).dividedBy(extract(c.Got[byHAProxy], of))
-		}
-		cpu := extract(c.Costs[byTUN], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf))
-		medians := ratio(medianOf)
-		lines = append(lines, []string{
-			s.label(c), formatNumber(medians.median()), medians.formatRange(), formatNumber(ratio(p99Of).median()), formatNumber(cpu.median()),
-		})
-	}
-	if len(lines) > 1 {
-		writeTable(b, lines)
-		b.WriteString(evaluationUserspace)
+		return extract(c.Costs[balancer], of)
 	}
 }
 
-// cost returns the medians of a balancer's costs.
-func (c *webCell) cost(balancer string) cost {
-	median := func(of func(cost) float64) float64 { return extract(c.Costs[balancer], of).median() }
-	return cost{
-		CPU: median(cpuOf), Packets: median(func(c cost) float64 { return c.Packets }),
-		Redirected: median(func(c cost) float64 { return c.Redirected }), Failed: median(func(c cost) float64 { return c.Failed }),
-	}
-}
-
-// writeCosts writes the table of what a request costs.
-func (e *evaluation) writeCosts(b *bytes.Buffer) {
-	lines := [][]string{{"per request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
-	for s, c := range e.listedCells() {
-		if isSimulatedOnly(c.Scenario) || runsAtOnce(c.Scenario) {
-			continue
-		}
-		dns, central, carom := c.cost(byDNS), c.cost(byHAProxy), c.cost(byCarom)
-		lines = append(lines, []string{
-			s.label(c), formatNumber(dns.CPU), formatNumber(central.CPU), formatNumber(carom.CPU),
-			formatNumber(dns.Packets), formatNumber(central.Packets), formatNumber(carom.Packets), formatNumber(carom.Redirected),
-		})
-	}
-	writeTable(b, lines)
-}
-
-// writeSites writes the section of the studies that have sites.
-func writeSites(b *bytes.Buffer, studies []webStudy) {
-	if len(studies) == 0 {
-		return
-	}
-	b.WriteString(evaluationSites)
-	lines := [][]string{{"90th percentile, ms (redirected)"}}
-	for _, w := range siteBalancers {
-		lines[0] = append(lines[0], w.name)
-	}
-	for _, s := range studies {
+// tabulate returns the table of a figure. It has no empty rows or columns.
+func (e *evaluation) tabulate(title string, figure webFigure) *table {
+	t := newTable(title, nil, webColumns)
+	hasSamples := map[string]bool{}
+	for _, s := range e.Studies {
 		for _, c := range s.Cells {
-			line := []string{s.label(c)}
-			for _, w := range siteBalancers {
-				p90 := extract(c.results(w.name), p90Of).median()
-				line = append(line, fmt.Sprintf("%s (%.0f %%)", formatNumber(p90), 100*c.cost(w.name).Redirected))
+			var row []samples
+			for _, balancer := range webColumns {
+				got := figure(c, balancer)
+				row = append(row, got)
+				hasSamples[balancer] = hasSamples[balancer] || len(got) > 0
 			}
-			lines = append(lines, line)
-		}
-	}
-	writeTable(b, lines)
-	for _, s := range studies {
-		s.describe(b)
-	}
-}
-
-// listedCells iterates over the cells that the tables show. One load is enough, since the plot has the others.
-func (e *evaluation) listedCells() iter.Seq2[*webStudy, *webCell] {
-	return func(yield func(*webStudy, *webCell) bool) {
-		for i := range e.Studies {
-			s := &e.Studies[i]
-			for _, c := range s.Cells {
-				isListed := c.Scenario.Failing == 0 && (!s.sweeps("load") || c.Scenario.Load == 0.9)
-				if isListed && !yield(s, c) {
-					return
-				}
+			if len(slices.Concat(row...)) > 0 {
+				t.addRow(s.label(c), row...)
 			}
 		}
 	}
-}
-
-// describe writes the study's paragraph.
-func (s *webStudy) describe(b *bytes.Buffer) {
-	fmt.Fprintf(b, "**%s.** %s", s.Title, s.Note)
-	if c := s.Cells[0]; c.Scenario.Failing > 0 {
-		fmt.Fprintf(b, " With DNS alone %.1f %% of the requests fail, with HAProxy %.1f %%, and with carom %.1f %%.",
-			100*c.cost(byDNS).Failed, 100*c.cost(byHAProxy).Failed, 100*c.cost(byCarom).Failed)
-		fmt.Fprintf(b, " If carom has a health check, %.1f %% fail.", 100*c.cost(byChecked).Failed)
-	}
-	b.WriteString("\n\n")
-}
-
-// writeResults writes a table of one figure for the cells that compare all these balancers.
-func (e *evaluation) writeResults(b *bytes.Buffer, title string, names []string, of func(sim.Result) float64) {
-	lines := [][]string{append([]string{title}, names...)}
-	for s, c := range e.listedCells() {
-		if slices.ContainsFunc(names, func(balancer string) bool { return len(c.results(balancer)) == 0 }) {
-			continue
-		}
-		line := []string{s.label(c)}
-		for _, balancer := range names {
-			line = append(line, formatNumber(extract(c.results(balancer), of).median()))
-		}
-		lines = append(lines, line)
-	}
-	writeTable(b, lines)
+	return t.without(func(balancer string) bool { return !hasSamples[balancer] })
 }
 
 // label returns the study's title, and the values in which a cell differs from its others.

@@ -17,7 +17,11 @@ import (
 
 func runWeb(ctx context.Context, o *options) error {
 	if o.from != "" {
-		return rewriteEvaluation(o)
+		e, err := readEvaluation(o.from)
+		if err != nil {
+			return err
+		}
+		return e.write(os.Stdout, o.out)
 	}
 	studies, err := readStudies(o.scenarios, o.short)
 	if err != nil {
@@ -29,8 +33,8 @@ func runWeb(ctx context.Context, o *options) error {
 	if err := checkInstalled("haproxy"); err != nil {
 		return err
 	}
-	// A missing folder must not show only after half an hour.
-	if err := errors.Join(os.MkdirAll(o.out, 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
+	// A missing folder must not show only after half an hour. Clean turns an empty name into the current folder.
+	if err := errors.Join(os.MkdirAll(filepath.Clean(o.out), 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
 		return err
 	}
 	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
@@ -46,7 +50,7 @@ func runWeb(ctx context.Context, o *options) error {
 			return err
 		}
 	}
-	return newEvaluation(studies, o.short).write(o.out)
+	return newEvaluation(studies, o.short).write(os.Stdout, o.out)
 }
 
 // estimateDuration returns about how long the studies take to measure.

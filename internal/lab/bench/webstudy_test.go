@@ -2,8 +2,11 @@ package main
 
 import (
 	"encoding/xml"
+	"fmt"
+	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -33,11 +36,11 @@ func TestInvalidScenarios(t *testing.T) {
 	require.ErrorContains(t, err, "nowhere")
 }
 
-// TestEvaluation writes the document of the scenarios in the tree, as if a real cluster had
+// TestEvaluation prints the report of the scenarios in the tree, as if a real cluster had
 // given the simulator's results.
 func TestEvaluation(t *testing.T) {
 	for _, short := range []bool{false, true} {
-		testEvaluation(t, short)
+		t.Run(fmt.Sprint("short=", short), func(t *testing.T) { testEvaluation(t, short) })
 	}
 }
 
@@ -61,23 +64,34 @@ func testEvaluation(t *testing.T, short bool) {
 	out := t.TempDir()
 	saved := filepath.Join(out, "saved.json")
 	require.NoError(t, newEvaluation(studies, short).save(saved))
-	require.NoError(t, rewriteEvaluation(&options{from: saved, out: out}))
-	text, err := os.ReadFile(filepath.Join(out, "EVALUATION.md"))
+	e, err := readEvaluation(saved)
 	require.NoError(t, err)
-	require.Regexp(t, `(?s)in user space ÷ HAProxy.*8 hosts, one .*Downloads +\| +1.00 \| +1.00 to 1.00 \|( +1.00 \|){2}`, string(text))
-	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
-	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
-	require.Regexp(t, `(?s)HAProxy in HTTP mode.*Reload, HTTP/1.1 +\|( +200 \|){5}`, string(text))
-	require.Regexp(t, `uploads: 99th percentile ÷ that by connections alone +\| ≤ 1.10 \| +1(.00)? `, string(text))
-	require.Regexp(t, `(?s)Overload: 90th percentile ÷ that without prices +\| ≤ 1.25 .*Rented machines.*Overload +\|( +300 \(0 %\) \|){3}`, string(text))
+	var b strings.Builder
+	require.NoError(t, e.write(&b, out))
+	text := b.String()
+	require.Contains(t, text, "- **Keep-alive.** Three hosts")
+	require.Regexp(t, `Downloads: median, ms: carom in user space ÷ HAProxy +\| +1.00 `, text)
+	require.Regexp(t, `8 hosts, one: CPU per request, µs: carom ÷ HAProxy +\| +1.00 `, text)
+	require.NotContains(t, text, "Keep-alive: CPU", "its balancers share a process")
+	r := e.report()
+	median := func(title, row, column string) float64 {
+		i := slices.IndexFunc(r.Tables, func(t *table) bool { return t.Title == title })
+		return r.Tables[i].median(row, column)
+	}
+	require.InDelta(t, 70, median("median, ms", "Throughput, 0.9 load", byOneQueue), 0.01)
+	require.InDelta(t, 300, median("90th percentile, ms", "Overload", byNoPrices), 0.01)
+	require.InDelta(t, 500, median("99th percentile, ms", "Unanswered, uploads", byConns), 0.01)
+	if !short {
+		require.InDelta(t, 500, median("99th percentile, ms", "Reload, HTTP/2", byOwnLoad), 0.01)
+	}
+	require.InDelta(t, 200, median("99th percentile of the wait, ms", "Reload, HTTP/1.1", byHTTPMode), 0.01)
+	require.Zero(t, median("failed, %", "Failing server", byChecked))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
 	require.Equal(t, 2*(3+1), strings.Count(string(plot), "stroke-dasharray"), "two panels dash three simulated curves and their legend")
-	require.Contains(t, string(text), "(evaluation.svg)")
 
-	require.NoError(t, newEvaluation(nil, short).write(out))
-	text, err = os.ReadFile(filepath.Join(out, "EVALUATION.md"))
-	require.NoError(t, err)
-	require.NotContains(t, string(text), "evaluation.svg", "without panels, the link would show an earlier run's figure")
+	t.Chdir(t.TempDir())
+	require.NoError(t, e.write(io.Discard, ""))
+	require.NoFileExists(t, "evaluation.svg", "no folder was given")
 }

@@ -20,25 +20,6 @@ type Study struct {
 	// Sweep lists what differs: the runs combine every value of each field with every value
 	// of the others.
 	Sweep []Axis `json:"sweep,omitempty"`
-	// Targets are what the evaluation of internal/lab/bench requires of each scenario.
-	Targets Targets `json:"targets,omitzero"`
-}
-
-// Targets are upper limits; 0 means none. The first four are ratios to a central balancer's figures.
-type Targets struct {
-	Median  float64 `json:"median,omitempty"`
-	P99     float64 `json:"p99,omitempty"`
-	CPU     float64 `json:"cpu,omitempty"`
-	WaitP99 float64 `json:"wait_p99,omitempty"`
-	// P99OfDNS is a ratio to the 99th percentile without a balancer. With Scenario.Unanswered it also applies to plain
-	// least connections.
-	P99OfDNS float64 `json:"p99_of_dns,omitempty"`
-	// P90OfDNS is a ratio to the 90th percentile without a balancer, and P90OfNoPrices to that with a policy that ignores
-	// prices. The second needs Scenario.Sites.
-	P90OfDNS      float64 `json:"p90_of_dns,omitempty"`
-	P90OfNoPrices float64 `json:"p90_of_no_prices,omitempty"`
-	// FailedBeyondDNS is the share of requests that may fail, besides those that fail with round-robin DNS alone.
-	FailedBeyondDNS float64 `json:"failed_beyond_dns,omitempty"`
 }
 
 // An Axis is a field of a scenario and its values, as for [Scenario.Set].
