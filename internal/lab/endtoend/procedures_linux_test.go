@@ -196,7 +196,7 @@ func (c *audience) awaitSessions(servers ...string) {
 func TestGuideFirstInstallation(t *testing.T) {
 	s := newSiteWithSessions(t, bpf)
 	s.startServers()
-	section := readSection(t, operating, "The first hour")
+	section := readSection(t, "../../../docs/SETUP.md", "A dry run")
 	services := regexp.MustCompile(`(?m)^services: (\[.*\])`).FindStringSubmatch(section)
 	require.NotNil(t, services)
 	start := regexp.MustCompile("Run `(carom .+?)`, and then `(.+?)`").FindStringSubmatch(section)
@@ -280,6 +280,7 @@ func TestGuideChangingTheDatapath(t *testing.T) {
 
 			c.publish(h1, h2)
 			h3.useDatapath(to)
+			h3.follow(readRecipe(t, operating, "Emptying a host"))
 			h3.follow(readRecipe(t, operating, "Changing the datapath or the pin folder"))
 			c.publish(h1, h2, h3)
 			c.awaitSessions("h1", "h2", "h3")
