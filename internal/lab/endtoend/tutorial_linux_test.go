@@ -20,8 +20,8 @@ import (
 
 // logIn gives a shell the host name $1, and empty folders of its own wherever the tutorial or carom writes.
 const logIn = `hostname "$1"
-mount -t bpf bpf /sys/fs/bpf
-for folder in /usr/local/bin /run /etc; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+mount --no-mtab -t bpf bpf /sys/fs/bpf
+for folder in /usr/local/bin /run /etc; do mount --no-mtab -t tmpfs -o mode=755 tmpfs $folder; done
 exec bash`
 
 // standIns replace the two commands that need a network. The hosts' homes are named by their addresses.
