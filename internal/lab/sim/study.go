@@ -10,9 +10,10 @@ import (
 
 // A Study is a set of scenarios that differ in some fields. A scenario file contains one.
 type Study struct {
-	// Title and Note are for people.
-	Title string `json:"title,omitempty"`
-	Note  string `json:"note,omitempty"`
+	// Title, Note and Targets are for people. Targets are the figures that the file's author expects, by any names.
+	Title   string             `json:"title,omitempty"`
+	Note    string             `json:"note,omitempty"`
+	Targets map[string]float64 `json:"targets,omitempty"`
 	// Scenario is what all runs have in common.
 	Scenario Scenario `json:"scenario"`
 	// Conns is how many connections each run has, instead of Scenario.Length.
