@@ -118,10 +118,14 @@ func TestCheckOfControlledFile(t *testing.T) {
 	}
 }
 
-// TestOperating runs the commands that the document shows, so it must show all.
+// TestOperating runs the commands that these pages show, so they must show all.
 func TestOperatingShowsAllCommands(t *testing.T) {
-	text, err := os.ReadFile("../../docs/OPERATING.md")
-	require.NoError(t, err)
+	var text []byte
+	for _, page := range []string{"MONITORING.md", "OPERATING.md", "TROUBLESHOOTING.md"} {
+		more, err := os.ReadFile("../../docs/" + page)
+		require.NoError(t, err)
+		text = append(text, more...)
+	}
 	for _, c := range newRoot(nil).Commands() {
 		if !c.Hidden && c.Name() != "guard" && c.Name() != "help" {
 			require.Regexp(t, `(?m)^\$ carom `+c.Name()+`\b`, string(text))

@@ -23,13 +23,22 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
-// docs/OPERATING.md shows what the commands print on four hosts. After a change to their output,
-// this updates the document:
+// The manual shows what the commands print on four hosts. After a change to their output,
+// this updates its pages:
 //
 //	CAROM_LONG=1 go test ./internal/lab/endtoend -run TestOperating -args -write
-var write = flag.Bool("write", false, "write the output of the commands into docs/OPERATING.md, instead of comparing it")
+var write = flag.Bool("write", false, "write the output of the commands into the manual, instead of comparing it")
 
 const operating = "../../../docs/OPERATING.md"
+
+// operatingPages show commands with their output.
+var operatingPages = []string{"MONITORING.md", "OPERATING.md", "TROUBLESHOOTING.md"}
+
+// commandOrder is the order in which the shown commands run, on whichever page they are. Some change what later ones print.
+var commandOrder = strings.Fields("check reload version run status explain flows drain undrain events doctor page remove forget")
+
+// shownCommand matches a command in a block. The lines after it are its output, up to the next command or the end.
+var shownCommand = regexp.MustCompile("(?m)^\\$ carom (\\w+)(.*)\n((?:[^$`\n].*\n|\n)*)")
 
 // A fourHosts is a site of four hosts, configured as an operator would do it.
 type fourHosts struct{ *site }
@@ -60,32 +69,49 @@ func TestOperating(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
 	s := newFourHosts(t)
 	s.loadFirstHost()
-	text, err := os.ReadFile(operating)
-	require.NoError(t, err)
-	// In a block, the lines after a command are its output, up to the next command or the end.
-	shown := regexp.MustCompile("(?m)^\\$ carom (\\w+)(.*)\n((?:[^$`\n].*\n|\n)*)")
-	now := shown.ReplaceAllStringFunc(string(text), func(block string) string {
-		m := shown.FindStringSubmatch(block)
-		name, args, documented := m[1], strings.Fields(m[2]), m[3]
-		command := "carom " + name + m[2]
-		if *write {
-			return "$ " + command + "\n" + s.outputOf(name, args)
+	texts := make(map[string]string)
+	for _, page := range operatingPages {
+		text, err := os.ReadFile("../../../docs/" + page)
+		require.NoError(t, err)
+		texts[page] = string(text)
+		for _, m := range shownCommand.FindAllStringSubmatch(texts[page], -1) {
+			require.Contains(t, commandOrder, m[1], page)
 		}
-		if name == "status" || name == "doctor" {
-			// On a busy machine, a late report or a lost probe changes these for a moment.
-			await(t, command+" prints\n"+documented, func() (string, bool) {
-				prints, exit := s.hosts[0].carom(name, args...)
-				return prints, exit == 0 && slices.Equal(shape(prints), shape(documented))
-			})
-			return block
-		}
-		prints := s.outputOf(name, args)
-		require.Equal(t, shape(documented), shape(prints), "%s prints\n%s", command, prints)
-		return block
-	})
-	if *write {
-		require.NoError(t, os.WriteFile(operating, []byte(now), 0o644))
 	}
+	for _, name := range commandOrder {
+		for _, page := range operatingPages {
+			texts[page] = shownCommand.ReplaceAllStringFunc(texts[page], func(block string) string {
+				if m := shownCommand.FindStringSubmatch(block); m[1] == name {
+					return "$ carom " + name + m[2] + "\n" + s.checkOutput(name, strings.Fields(m[2]), m[3])
+				}
+				return block
+			})
+		}
+	}
+	if *write {
+		for page, text := range texts {
+			require.NoError(t, os.WriteFile("../../../docs/"+page, []byte(text), 0o644))
+		}
+	}
+}
+
+// checkOutput runs a command, and compares its output with the documented one. It returns what the page should show.
+func (s *fourHosts) checkOutput(name string, args []string, documented string) string {
+	command := fmt.Sprintf("carom %s %s", name, strings.Join(args, " "))
+	switch {
+	case *write:
+		return s.outputOf(name, args)
+	case name == "status" || name == "doctor":
+		// On a busy machine, a late report or a lost probe changes these for a moment.
+		await(s.t, command+" prints\n"+documented, func() (string, bool) {
+			prints, exit := s.hosts[0].carom(name, args...)
+			return prints, exit == 0 && slices.Equal(shape(prints), shape(documented))
+		})
+	default:
+		prints := s.outputOf(name, args)
+		require.Equal(s.t, shape(documented), shape(prints), "%s prints\n%s", command, prints)
+	}
+	return documented
 }
 
 // Any host can say which host serves a connection, and which is its entry host.

@@ -1,5 +1,5 @@
 // Package golden tests that this build still reads and writes the JSON of a release. A golden file holds what the
-// release wrote, so never edit one: add a file for a later release.
+// release wrote, so never edit one: add a file for a later release. It also keeps the generated pages of the manual current.
 package golden
 
 import (

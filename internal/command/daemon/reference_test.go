@@ -1,0 +1,61 @@
+package daemon
+
+import (
+	"flag"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/golden"
+)
+
+var write = flag.Bool("write", false, "rewrite docs/METRICS.md, instead of comparing it")
+
+const metricsIntro = `# Metrics
+
+Each router serves these at ` + "`/metrics`" + `, beside the usual metrics of Go and of the process.
+[MONITORING.md](MONITORING.md#alerts) says how to collect them.
+
+| name | type | labels | meaning |
+| --- | --- | --- | --- |
+`
+
+func TestMetricsPage(t *testing.T) {
+	// A description has no type, so that is taken from the samples. Only hosts that probe have samples of these.
+	types := map[string]string{"carom_peer_path_ok": "gauge", "carom_peer_round_trip_seconds": "gauge"}
+	descs := make(chan *prometheus.Desc, 1000)
+	withNode(t, func(s *testNode) {
+		s.redirect(s.from(client4))
+		s.node.Drain(node.StopServing) // which excludes this host
+		s.advance(2)
+		families, err := s.registry.Gather()
+		require.NoError(t, err)
+		for _, f := range families {
+			types[f.GetName()] = strings.ToLower(f.GetType().String())
+		}
+		s.registry.Describe(descs)
+	})
+	close(descs)
+	// A description reveals its parts only as a text.
+	parts := regexp.MustCompile(`fqName: "(\w+)", help: ("(?:[^"\\]|\\.)*").*variableLabels: \{(.*?)\}`)
+	var rows []string
+	for d := range descs {
+		m := parts.FindStringSubmatch(d.String())
+		require.NotNil(t, m, d.String())
+		if name := m[1]; strings.HasPrefix(name, "carom_") {
+			help, err := strconv.Unquote(m[2])
+			require.NoError(t, err)
+			require.Contains(t, types, name, "let this test cause a sample")
+			rows = append(rows, fmt.Sprintf("| `%s` | %s | %s | %s |\n", name, types[name], strings.ReplaceAll(m[3], ",", ", "), help))
+		}
+	}
+	slices.Sort(rows)
+	golden.RequirePage(t, "internal/command/daemon", "../../../docs/METRICS.md", metricsIntro+strings.Join(rows, ""), *write)
+}
