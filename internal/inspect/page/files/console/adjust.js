@@ -1,7 +1,7 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
 import {again, home, open, replace} from './screens.js'
-import {listen} from './inputs.js'
+import {isRescuing, listen} from './inputs.js'
 import {practise} from './practice.js'
 import {confirmation} from './sequence.js'
 import {isCamera, resetSettings, saveSettings, settings, usesCamera} from './settings.js'
@@ -17,13 +17,13 @@ const inputs = {
 const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press: () => choose(input)}))
 
 // choose changes the input, and lets the user try it. It asks before it switches the camera off, since the
-// user may have no other way to switch it on again.
+// user may have no other way to switch it on again. A user who presses with a key has one.
 function choose(input) {
   const change = () => {
     saveSettings({input})
     listen()
   }
-  if (usesCamera() && !isCamera(input)) {
+  if (usesCamera() && !isCamera(input) && !isRescuing()) {
     const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
     return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))
   }

@@ -1,13 +1,13 @@
 // The board shows a screen as large tiles around the middle, where nothing can be pressed. All
 // inputs use the same functions: at, move or next selects a tile, press presses it, and back goes
 // back.
-import {make} from '../words.js'
+import {make, patch} from '../dom.js'
 import {settings} from './settings.js'
 
 const sizes = {large: [2, 2], medium: [3, 3], small: [5, 3]}
 const board = document.querySelector('#board'), middle = document.querySelector('#middle'), text = document.querySelector('#text')
 
-let tiles = [] // each {button, x, y}, x and y in columns and rows
+let tiles = [] // each {button, item, x, y}, x and y in columns and rows
 let columns, rows, pressed // pressed: the place of the last pressed tile
 
 export let shown = 0 // counts screens, so that inputs notice a new one
@@ -21,17 +21,39 @@ export let selectedAt = 0 // when the current tile was selected
 //   - {text, marked, unmarked} has one marked tile at a random place, and unmarked tiles everywhere else. The place of
 //     the tile that led here stays empty, and there is no tile that leads back.
 //
-// An item is {name, note, look, press}. If not all items or paragraphs fit, a tile gives the rest to screen.more.
+// An item is {name, note, look, press}. If not all items or paragraphs fit, a tile tells screen.more where the rest
+// begins. screen.from skips that many.
 export function show(screen, back) {
-  [columns, rows] = sizes[settings.size]
+  replaceTiles(layOut(screen, back))
+}
+
+// update shows a newer version of the current screen. If the same tiles are at the same places, the user can go on
+// pressing one. Otherwise it counts as a new screen, so that nobody presses a tile that has taken another's place.
+export function update(screen, back) {
+  const next = layOut(screen, back), describe = list => JSON.stringify(list.map(t => [t.item.name, t.x, t.y]))
+  if (describe(next) !== describe(tiles)) return replaceTiles(next)
+  tiles.forEach((t, i) => {
+    t.item = next[i].item
+    patch(t.button, ...next[i].button.childNodes)
+  })
+}
+
+// layOut fills the middle, and returns the tiles.
+function layOut(screen, back) {
+  [columns, rows] = innerWidth < innerHeight ? sizes[settings.size].toReversed() : sizes[settings.size]
   board.dataset.size = settings.size
   board.dataset.wide = !!screen.paragraphs
   board.style.setProperty('--columns', columns)
   board.style.setProperty('--rows', rows)
-  middle.querySelector('h1').textContent = screen.title
-  text.replaceChildren(...screen.paragraphs ?? [screen.text ?? ''])
-  tiles = screen.marked ? scatterTiles(screen) : arrangeTiles(screen, back)
-  board.replaceChildren(middle, ...tiles.map(t => t.button))
+  patch(middle.querySelector('h1'), screen.title)
+  patch(text, ...screen.paragraphs?.slice(screen.from).map(p => p.cloneNode(true)) ?? [screen.text ?? ''])
+  return screen.marked ? scatterTiles(screen) : arrangeTiles(screen, back)
+}
+
+function replaceTiles(next) {
+  for (const t of tiles) t.button.remove()
+  tiles = next
+  board.append(...tiles.map(t => t.button))
   shown++
   select(middle)
 }
@@ -66,34 +88,37 @@ function arrangeTiles(screen, back) {
 
 const distance = (a, b) => Math.hypot(a.x - b.x, a.y - b.y)
 
-const more = (screen, rest) => ({name: 'More', press: () => screen.more({...screen, ...rest})})
+const more = (screen, here) => ({name: 'More', press: () => screen.more((screen.from ?? 0) + here)})
 
 // pageItems returns as many items as there are places. "More" leads to the rest.
 function pageItems(screen, places) {
-  const {items} = screen
+  const items = screen.items.slice(screen.from)
   if (items.length <= places) return items
   const here = places - 1
-  return [...items.slice(0, here), more(screen, {items: items.slice(here)})]
+  return [...items.slice(0, here), more(screen, here)]
 }
 
 // pageParagraphs removes the paragraphs that do not fit, since a head cannot scroll. It returns the item that leads to
 // them, if there are any.
 function pageParagraphs(screen) {
-  const {bottom} = text.getBoundingClientRect()
-  const here = screen.paragraphs.findIndex((p, i) => i > 0 && p.getBoundingClientRect().bottom > bottom)
+  const {bottom} = text.getBoundingClientRect(), all = [...text.children]
+  const here = all.findIndex((p, i) => i > 0 && p.getBoundingClientRect().bottom > bottom)
   if (here < 0) return []
-  text.replaceChildren(...screen.paragraphs.slice(0, here))
-  return [more(screen, {paragraphs: screen.paragraphs.slice(here)})]
+  for (const p of all.slice(here)) p.remove()
+  return [more(screen, here)]
 }
 
 function tile(item, place) {
   const button = make('button', {className: item.look ?? ''}, make('span', {}, item.name), item.note ? make('small', {}, item.note) : '')
   button.style.gridArea = `${place.y + 1} / ${place.x + 1}`
-  button.onclick = () => { pressed = place; item.press() }
-  return {button, ...place}
+  const t = {button, item, ...place}
+  button.onclick = () => { pressed = place; t.item.press() }
+  return t
 }
 
 const selected = () => tiles.find(t => t.button.classList.contains('selected'))
+
+export const hasSelection = () => !!selected()
 
 // select selects a tile's button, or the middle for none. The focus follows, but cannot show the selection: a browser
 // hides it while another window is active, and a user of the camera cannot click to change that.

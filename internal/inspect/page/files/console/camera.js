@@ -2,12 +2,12 @@
 import * as board from './board.js'
 import {Pointer, Steps} from './head.js'
 import {key} from '../api.js'
-import {make} from '../words.js'
+import {make} from '../dom.js'
 import {settings} from './settings.js'
 import {Tracker} from './tracker.js'
 
 const place = document.querySelector('#camera'), video = place.querySelector('video'), point = place.querySelector('#point')
-const dot = document.querySelector('#dot'), status = place.querySelector('p')
+const dot = document.querySelector('#dot'), status = place.querySelector('p'), hint = place.querySelector('small')
 const width = 320, height = 240
 
 // The time to process the last picture, in ms, and the range of the point's positions.
@@ -29,7 +29,11 @@ export function follow() {
   measure()
   place.hidden = false
   video.parentNode.hidden = true
-  start().catch(e => status.replaceChildren(...explainError(e)))
+  hint.textContent = 'The picture stays in this browser.'
+  start().catch(e => {
+    status.replaceChildren(...explainError(e))
+    hint.textContent = 'Press any key to go on without it.'
+  })
   return () => {
     ended = place.hidden = dot.hidden = true
     stream?.getTracks().forEach(track => track.stop())

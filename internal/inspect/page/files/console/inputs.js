@@ -2,44 +2,71 @@
 import * as board from './board.js'
 import {follow} from './camera.js'
 import {back} from './screens.js'
-import {settings} from './settings.js'
+import {settings, usesCamera} from './settings.js'
 
 const arrows = {ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1]}
 let stop = () => {}
+let rescue // the AbortController of the last rescue
+
+// A rescue ends by itself after each of at most 14 tiles was lit twice, since a head cannot end it.
+const rescueTurns = 28
+
+// isRescuing says that a key works the console in place of the chosen input.
+export const isRescuing = () => rescue?.signal.aborted === false
 
 // listen starts the input in the settings, and stops the last one.
 export function listen() {
   stop()
-  stop = {hands: () => () => {}, switch: () => scan(true), steps: follow, pointer: follow}[settings.input]?.() ?? scan(false)
+  rescue?.abort()
+  if (usesCamera()) stop = follow()
+  else if (settings.input === 'hands') stop = () => {}
+  else {
+    const scanning = scan({clicks: settings.input === 'switch'})
+    stop = () => scanning.abort()
+  }
 }
 
+const isPlain = e => !arrows[e.key] && !['Escape', 'Tab', 'Shift', 'Control', 'Alt', 'Meta'].includes(e.key) && !e.ctrlKey && !e.altKey && !e.metaKey
+
+// Somebody with only one key may have chosen an input that they cannot use. So a key that would do nothing starts a
+// rescue: the tiles light up in turn. Whoever uses an arrow, Tab or a pointer does not need that.
 addEventListener('keydown', e => {
   if (arrows[e.key]) { board.move(...arrows[e.key]); e.preventDefault() }
   if (e.key === 'Escape') back()
+  if (arrows[e.key] || e.key === 'Tab') rescue?.abort()
+  const pressesTile = ['Enter', ' '].includes(e.key) && board.hasSelection()
+  if (isPlain(e) && !pressesTile && !e.repeat) rescue = scan({turns: rescueTurns})
 })
+addEventListener('pointerdown', () => rescue?.abort())
 
 // scan lights up the tiles in turn. Any key presses the lit tile, and if clicks is set so does a click
-// anywhere. A long press counts only once.
-function scan(clicks) {
+// anywhere. A long press counts only once. It ends after so many turns without a press, or by the AbortController that
+// it returns.
+function scan({clicks, turns = Infinity}) {
   const end = new AbortController(), options = {capture: true, signal: end.signal}
-  let last = 0, timer
-  const turn = () => { board.next(); timer = setTimeout(turn, settings.scan) }
+  let last = 0, idle = 0, timer
+  const turn = () => {
+    if (idle++ === turns) return end.abort()
+    board.next()
+    timer = setTimeout(turn, settings.scan)
+  }
   const press = e => {
     e.preventDefault()
     e.stopPropagation()
     if (e.repeat || e.timeStamp - last < 300) return
     last = e.timeStamp
+    idle = 0
     clearTimeout(timer)
     timer = setTimeout(turn, settings.scan)
     board.press()
   }
-  const plain = e => !arrows[e.key] && !['Escape', 'Tab', 'Shift', 'Control', 'Alt', 'Meta'].includes(e.key) && !e.ctrlKey && !e.altKey && !e.metaKey
-  addEventListener('keydown', e => plain(e) && press(e), options)
-  addEventListener('keyup', e => plain(e) && e.preventDefault(), options)
+  addEventListener('keydown', e => isPlain(e) && press(e), options)
+  addEventListener('keyup', e => isPlain(e) && e.preventDefault(), options)
   if (clicks) {
     addEventListener('pointerdown', press, options)
     addEventListener('click', e => e.isTrusted && (e.preventDefault(), e.stopPropagation()), options)
   }
   timer = setTimeout(turn, settings.scan)
-  return () => { clearTimeout(timer); end.abort() }
+  end.signal.onabort = () => clearTimeout(timer)
+  return end
 }

@@ -1,7 +1,7 @@
 // A guided test: the user presses five tiles, one after another. From this the console learns the
 // right speed, and how far the user's head moves.
 import * as board from './board.js'
-import {home, open} from './screens.js'
+import {home, open, replace} from './screens.js'
 import {measure} from './camera.js'
 import {saveSettings, settings} from './settings.js'
 
@@ -14,20 +14,23 @@ export function practise() {
     const lit = performance.now()
     const press = i => () => {
       if (i === targets[hit]) { hit++; waits.push(performance.now() - Math.max(lit, board.selectedAt)) } else missed++
-      open(hit < targets.length ? round : result)
+      replace(hit < targets.length ? round : result)
     }
-    return {title: 'Press “Here”', text: `${hit} of ${targets.length}`, items: Array.from({length: 7}, (_, i) => ({name: i === targets[hit] ? 'Here' : '·', press: press(i)}))}
+    const items = Array.from({length: 7}, (_, i) => ({name: i === targets[hit] ? 'Here' : '·', press: press(i)}))
+    return {title: 'Press “Here”', text: `${hit} of ${targets.length}`, items, exit: {name: 'Skip', press: () => open(home)}}
   }
   const result = () => {
-    saveSettings(learn(settings, {missed, waits, moved: range()}))
-    return {title: missed ? `Five, and ${missed} missed` : 'Five of five', text: 'The speed is now yours. You can change it under “My way”.',
-      items: [{name: 'Begin', press: () => open(home)}, {name: 'Once more', press: () => open(practise)}]}
+    const learned = learn(settings, {missed, waits, moved: range()})
+    saveSettings(learned ?? {})
+    const text = learned ? 'The speed is now yours. You can change it under “My way”.' : 'You can make the tiles larger under “My way”.'
+    return {title: missed ? `Five, and ${missed} missed` : 'Five of five', text,
+      items: [{name: 'Begin', press: () => open(home)}, {name: 'Once more', press: () => replace(practise)}]}
   }
   return round()
 }
 
 // learn returns suitable settings from the results. Users who pressed wrong tiles get more time. With
-// a switch, tiles are lit for about twice the user's reaction time.
+// a switch, tiles are lit for about twice the user's reaction time. Hands have no settings.
 export function learn({input, scan, dwell, hold}, {missed, waits, moved}) {
   const slower = missed > 1 ? 1.4 : missed ? 1.15 : 0.9
   const wait = waits.toSorted((a, b) => a - b)[waits.length >> 1]
@@ -35,5 +38,5 @@ export function learn({input, scan, dwell, hold}, {missed, waits, moved}) {
     switch: {scan: Math.max(2 * wait + 300, missed ? scan * slower : 0)},
     pointer: {dwell: dwell * slower, range: moved},
     steps: {hold: hold * slower, range: moved},
-  }[input] ?? {}
+  }[input]
 }
