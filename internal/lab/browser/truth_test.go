@@ -1,0 +1,326 @@
+package browser
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+	"github.com/stretchr/testify/require"
+)
+
+// While the router does not respond, the figures are marked as old, and nothing can be changed, not even by a question
+// that was already open.
+func testStoppedCluster(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.askToDrain("h3")
+	tab.override("/api/", hangUp)
+	tab.awaitText("#notices", "These figures are old")
+	tab.awaitText("#headline", "does not respond")
+	require.NotEqual(t, "now", tab.text("#moment"))
+	require.False(t, value[bool](tab, "!!"+fmt.Sprintf(usableButton, "Drain…")))
+	value[any](tab, "document.querySelector('#sure .strong').click(); null")
+	tab.click("Cancel")
+
+	tab.override("/api/", nil)
+	tab.awaitText("#moment", "now")
+	tab.wait("!document.querySelector('#notices').innerText")
+	require.Empty(t, tab.requestedChanges())
+}
+
+// Figures grow old also while no request fails, since one hangs or the computer sleeps.
+func testHangingRequest(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	value[any](tab, "AbortSignal.timeout = () => (window.waiting ??= new AbortController()).signal; null")
+	tab.awaitRedraw()
+	tab.override("/api/", hang)
+	polls := tab.countPolls()
+	tab.wait("(now => Date.now = () => now + 60000)(Date.now()) && document.querySelector('#notices').innerText.includes('are old')")
+	require.LessOrEqual(t, tab.countPolls(), polls+2, "requests do not pile up")
+
+	tab.wait("window.waiting?.abort(), window.waiting = null, document.querySelector('#headline').innerText.includes('does not respond')")
+	tab.override("/api/", nil)
+	value[any](tab, "AbortSignal.timeout = () => undefined; window.waiting?.abort(); null")
+	tab.awaitText("#moment", "now")
+}
+
+// The events are marked as old on their own, while the figures are current.
+func testFailingEvents(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.override("/api/events", refuse(http.StatusInternalServerError, "it is broken"))
+	tab.awaitText("#events", "it is broken")
+	tab.awaitText("#events", "These events are old")
+	tab.awaitText("#headline", "4 hosts up")
+}
+
+// A restarted router has another secret, and no history. The page asks for the new link, and works with it.
+func testRestartedRouter(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.askToDrain("h3")
+	tab.override("/api/", hangUp)
+	tab.awaitText("#headline", "does not respond")
+	tab.override("/api/", otherSecret)
+	tab.awaitText("#headline", "carom page")
+	require.False(t, value[bool](tab, "document.querySelector('#sure').open"))
+
+	tab.override("/api/history", tab.respond(object{"step_seconds": 2, "start": time.Now(), "hosts": object{}}))
+	tab.override("/api/", nil)
+	value[any](tab, "location.hash = 'key="+secret+"'; null")
+	tab.wait("!location.hash && " + dashboardReady)
+	tab.awaitText("#headline", "4 hosts up")
+}
+
+// The message about a wrong secret stays, whatever else fails. It also stays if only a change was refused.
+func testWrongSecret(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.override("/api/hosts/", otherSecret)
+	tab.askToDrain("h3")
+	tab.click("Drain h3")
+	tab.awaitText("body", "carom page")
+	tab.awaitRedraw()
+	require.Contains(t, tab.text("body"), "carom page")
+
+	tab.override("/api/", otherSecret)
+	tab.awaitText("#headline", "carom page")
+	tab.override("/api/", hangUp)
+	tab.awaitRedraw()
+	require.Contains(t, tab.text("#headline"), "carom page")
+}
+
+// The error of a drain stays in sight until it is dismissed, wherever the page is scrolled to.
+func testFailedDrain(t *testing.T, b *browser) {
+	const why = "h3 has made the change, but a restart of its router would undo it"
+	tab := b.open(t, 360, 500)
+	tab.loadDashboard()
+	tab.override("/api/hosts/", refuse(http.StatusBadGateway, why))
+	tab.askToDrain("h3")
+	tab.click("Drain h3")
+	tab.awaitText("body", why[2:])
+	tab.awaitRedraw()
+	require.Contains(t, tab.text("body"), why)
+	require.True(t, value[bool](tab, "scrollTo(0, 600), document.querySelector('#notices').getBoundingClientRect().top >= 0"))
+	tab.click("Dismiss")
+	require.NotContains(t, tab.text("body"), why)
+}
+
+// Only reports of one event by several hosts are merged. A host's last word on a subject is always on top.
+func testOrderOfEvents(t *testing.T, b *browser) {
+	var list lines
+	start := time.Now()
+	for i, e := range []struct{ host, text, about string }{
+		{"h1", "silent", "h4"}, {"h2", "silent", "h4"},
+		{"h1", "back", "h4"}, {"h2", "back", "h4"}, {"h3", "back", "h4"},
+		{"h3", "silent", "h4"}, {"h1", "silent", "h4"},
+		{"h1", "drained", ""}, {"h2", "drained", ""}, {"h2", "undrained", ""}, {"h2", "drained", ""},
+	} {
+		list = append(list, object{"time": start.Add(time.Duration(i) * time.Second / 2), "level": "info", "host": e.host, "text": e.text, "about": e.about})
+	}
+	tab := b.open(t, 1280, 860)
+	tab.override("/api/events", tab.respond(list))
+	tab.loadDashboard()
+	require.Equal(t,
+		[]string{"h2 drained", "h2 undrained", "h2 drained", "h1 drained", "h3, h1 silent", "h1, h2, h3 back", "h1, h2 silent"},
+		value[[]string](tab, "[...document.querySelectorAll('#events li')].map(e => e.children[1].textContent + ' ' + e.lastChild.textContent)"))
+}
+
+// Twelve seconds after a host has served its last connection, its bar is empty.
+func testServedBar(t *testing.T, b *browser) {
+	past := history(hosts, time.Now())
+	served := past["hosts"].(object)["h1"].(object)["served"].([]int)
+	clear(served[len(served)-6:])
+	tab := b.open(t, 1280, 860)
+	tab.override("/api/history", tab.respond(past))
+	tab.loadDashboard()
+	require.Equal(t, "0", tab.text("#rows .served b"))
+}
+
+// Both pages warn before the last host is drained. Afterwards each host serves the clients that dial it.
+func testLastHost(t *testing.T, b *browser) {
+	const warning = "No other host can take the clients of web"
+	tab := b.dashboard(t)
+	tab.askToDrain("h1")
+	require.NotContains(t, tab.text("#sure"), warning)
+	value[any](tab, "import('/api.js').then(api => Promise.all(['h2', 'h3', 'h4'].map(id => api.drain(id, true)))).then(() => null)")
+	tab.awaitText("#sure", warning)
+	tab.click("Drain h1")
+	tab.awaitText("#troubles", "All hosts of web are drained")
+	require.Equal(t, 4, strings.Count(tab.text("#rows"), "Serves only the clients of web that dial it"))
+	require.NotContains(t, tab.text("#rows"), "Gets nothing")
+
+	tab.do(chromedp.EmulateViewport(360, 740), chromedp.Navigate(tab.url+"/console/?input=hands"))
+	for _, name := range []string{"Hosts", "h1", "Undrain", "Yes, undrain h1", "Hosts", "h1", "Drain"} {
+		tab.pressTile(name)
+	}
+	require.Contains(t, tab.text("#text"), warning)
+	require.Empty(t, value[[]string](tab, clipped))
+}
+
+// A dead host's figures are marked as its last ones, and it cannot be drained.
+func testDeadPeer(t *testing.T, b *browser) {
+	tab := b.open(t, 1280, 860)
+	tab.silence("h2")
+	tab.editHosts(func(h object) {
+		if h["id"] == "h2" {
+			h["state"] = "dead"
+		}
+	})
+	tab.loadDashboard()
+	tab.click("h2")
+	require.Contains(t, tab.text("[data-state=dead] .more"), "from its last report")
+	require.False(t, value[bool](tab, "!!"+fmt.Sprintf(usableButton, "Drain…")))
+
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
+	tab.pressTile("Hosts")
+	tab.pressTile("h2")
+	require.NotContains(t, tab.tileNames(), "Drain")
+	tab.pressTile("How it is")
+	require.Contains(t, tab.text("#text"), "from its last report")
+}
+
+// New figures and events leave the focus, the scroll position and the selection where they are.
+func testRedrawing(t *testing.T, b *browser) {
+	tab := b.open(t, 360, 740)
+	old := lines(events())
+	tab.override("/api/events", tab.respond(old))
+	tab.loadDashboard()
+	tab.tabTo("h1")
+	tab.do(chromedp.KeyEvent(kb.Enter), chromedp.KeyEvent(kb.Tab))
+	value[any](tab, "document.activeElement.scrollLeft = 90; getSelection().selectAllChildren(document.querySelector('#events li p')); null")
+	const state = "[document.activeElement.ariaLabel, document.activeElement.scrollLeft, getSelection()].join()"
+	const want = "Services of h1,90,a report has another key (peer 198.18.1.77)"
+	require.Equal(t, want, value[string](tab, state))
+
+	tab.editHosts(func(h object) { web(h)["refused"] = 777 })
+	tab.override("/api/events", tab.respond(append(old, object{"time": time.Now(), "host": "h1", "level": "info", "text": "news"})))
+	tab.awaitText(".more", "777")
+	tab.awaitText("#events", "news")
+	require.Equal(t, want, value[string](tab, state))
+}
+
+// Details are current from the moment when they are opened.
+func testClosedDetails(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.editHosts(func(h object) {
+		web(h)["max_connections"] = 555
+		web(h)["queued"] = 777
+	})
+	tab.awaitRedraw()
+	require.Regexp(t, `(?s)Limit\s+Queued.*555\s+777`, value[string](tab, "document.querySelector('.name').click(); document.querySelector('.more').innerText"))
+}
+
+// The slider stays at its moment while the history moves on.
+func testSlider(t *testing.T, b *browser) {
+	now := time.Now()
+	tab := b.open(t, 1280, 860)
+	tab.override("/api/history", tab.respond(history(hosts, now)))
+	tab.loadDashboard()
+	value[any](tab, "(e => { e.value = 100; e.dispatchEvent(new Event('input')) })(document.querySelector('#when')); null")
+	moment := tab.text("#moment")
+	figure := tab.text("#rows output")
+	tab.override("/api/history", tab.respond(history(hosts, now.Add(time.Minute))))
+	tab.awaitRedraw()
+	require.Equal(t, moment, tab.text("#moment"))
+	require.Equal(t, figure, tab.text("#rows output"))
+	require.Equal(t, "70", value[string](tab, "document.querySelector('#when').value"))
+}
+
+// An ID keeps its case, also at the start of a reason.
+func testCaseOfIDs(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.do(chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent("198.18.0.9"), chromedp.KeyEvent(kb.Enter))
+	tab.awaitText("#found", "had 10 connections")
+	require.Contains(t, tab.text("#found"), "h2 had 10")
+
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
+	for _, name := range []string{"Connections", "h2", "198.18.0.9:41000"} {
+		tab.pressTile(name)
+	}
+	require.Contains(t, tab.text("#text"), "h2 had 10")
+}
+
+// The console's figures follow the cluster, while the selection stays. Without a router it shows none.
+func testConsoleIsCurrent(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.hurry()
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands#key=" + secret))
+	tab.awaitTitle("4 of 4 hosts up")
+	tab.do(chromedp.KeyEvent(kb.ArrowUp))
+	tab.editHosts(func(h object) { web(h)["connections"] = 111 })
+	tab.awaitText("#text", "444 connections")
+	tab.do(chromedp.KeyEvent(kb.Enter))
+	tab.awaitTitle("Which host?")
+	tab.editHosts(func(h object) { web(h)["connections"] = 222 })
+	tab.awaitText("#board button", "222 connections")
+
+	for _, name := range []string{"h3", "Drain", "Yes, drain h3"} {
+		tab.pressTile(name)
+	}
+	tab.awaitRedraw()
+	require.Equal(t, "h3 is draining.", tab.text("h1"))
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges(), "a change is not repeated")
+
+	tab.override("/api/", hangUp)
+	tab.awaitText("#text", "does not respond")
+	require.Equal(t, []string{"Try again"}, tab.tileNames())
+}
+
+// pressByOneKey presses a key until the tiles light up, and again when the tile with this name is lit. JavaScript in the
+// page presses the key, since the test might be too late.
+func (t *tab) pressByOneKey(name string) {
+	t.Helper()
+	t.wait(fmt.Sprintf(tileNamed, quote(name)))
+	value[any](t, `{
+		const key = () => document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key: 'x', bubbles: true, cancelable: true}))
+		const done = new AbortController()
+		window.isPressed = false
+		addEventListener('click', () => { done.abort(); window.isPressed = true }, {capture: true, signal: done.signal})
+		addEventListener('focusin', e => e.target.matches('button') && e.target.firstChild.textContent === `+quote(name)+` && setTimeout(key), {signal: done.signal})
+		if (!document.querySelector('.selected')) key()
+	}; null`)
+	t.wait("window.isPressed")
+}
+
+// Somebody who has only one key, and has chosen an input that they cannot use, gets back, also after a reload.
+func testConsoleWayBack(t *testing.T, b *browser) {
+	for _, choice := range []string{"Camera, by steps", "Hands"} {
+		tab := b.loadConsole(t, "", "{scan: 60}")
+		tab.pressTile(choice)
+		if choice != "Hands" {
+			tab.awaitText("#camera", "No camera is connected")
+			require.Contains(t, tab.text("#camera"), "Press any key")
+		}
+		tab.do(chromedp.Reload())
+		for _, name := range []string{"My way", "Input", "One switch"} {
+			tab.pressByOneKey(name)
+		}
+		require.Equal(t, "switch", value[string](tab, "JSON.parse(localStorage.getItem('console')).input"), choice)
+	}
+}
+
+// The practice can be skipped, and promises no speed for hands, which have none.
+func testPracticeForHands(t *testing.T, b *browser) {
+	tab := b.loadConsole(t, "", "{}")
+	tab.pressTile("Hands")
+	require.Contains(t, tab.tileNames(), "Skip")
+	tab.pressTile("Skip")
+	tab.awaitTitle("4 of 4 hosts up")
+	for _, name := range []string{"My way", "Try it", "Here", "Here", "Here", "Here", "Here"} {
+		tab.pressTile(name)
+	}
+	require.NotContains(t, tab.text("#text"), "speed")
+}
+
+// While a request hangs, the console says so. When its time is over, there is a way back.
+func testConsoleWaits(t *testing.T, b *browser) {
+	tab := b.console(t, "hands", "{}")
+	tab.override("/api/events", hang)
+	value[any](tab, "window.waiting = new AbortController(); AbortSignal.timeout = () => waiting.signal; "+fmt.Sprintf(tileNamed, "'Events'")+".click(); null")
+	tab.awaitText("body", "Waiting for the router")
+	value[any](tab, "waiting.abort(); AbortSignal.timeout = () => undefined; null")
+	tab.awaitText("#text", "does not respond")
+	tab.pressTile("Back")
+	tab.awaitTitle("4 of 4 hosts up")
+}
