@@ -272,14 +272,16 @@ func testConsoleIsCurrent(t *testing.T, b *browser) {
 func (t *tab) pressByOneKey(name string) {
 	t.Helper()
 	t.wait(fmt.Sprintf(tileNamed, quote(name)))
-	value[any](t, `{
+	value[any](t, `import('/console/inputs.js').then(inputs => {
 		const key = () => document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key: 'x', bubbles: true, cancelable: true}))
 		const done = new AbortController()
 		window.isPressed = false
 		addEventListener('click', () => { done.abort(); window.isPressed = true }, {capture: true, signal: done.signal})
 		addEventListener('focusin', e => e.target.matches('button') && e.target.firstChild.textContent === `+quote(name)+` && setTimeout(key), {signal: done.signal})
-		if (!document.querySelector('.selected')) key()
-	}; null`)
+		const timer = setInterval(() => inputs.isRescuing() || key(), 50)
+		done.signal.onabort = () => clearInterval(timer)
+		return null
+	})`)
 	t.wait("window.isPressed")
 }
 
