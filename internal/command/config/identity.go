@@ -15,18 +15,21 @@ type FileIdentity struct {
 	Inode  uint64 `json:"inode"`
 }
 
-// Identify returns the identity of the file that a name stands for now.
-func Identify(file string) (id FileIdentity) {
+// Identify returns the identity of the file that a name stands for now. After an error it has only the path.
+func Identify(file string) (id FileIdentity, err error) {
 	id.Path, _ = filepath.Abs(file) // without a working directory, the inode decides alone
-	if info, err := os.Stat(file); err == nil {
+	info, err := os.Stat(file)
+	if err == nil {
 		stat := info.Sys().(*syscall.Stat_t)
-		id.Device, id.Inode = uint64(stat.Dev), stat.Ino
+		id.Device = uint64(stat.Dev)
+		id.Inode = stat.Ino
 	}
-	return id
+	return id, err
 }
 
 // IsSame reports whether two identities are of one file. The inode reveals that behind a link or a container's mount,
 // and the path if one of the processes cannot see the file.
 func (id FileIdentity) IsSame(other FileIdentity) bool {
-	return id.Path == other.Path || id.Inode != 0 && id.Inode == other.Inode && id.Device == other.Device
+	sharesInode := id.Inode != 0 && id.Inode == other.Inode && id.Device == other.Device
+	return id.Path == other.Path || sharesInode
 }

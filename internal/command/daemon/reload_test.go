@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -26,7 +27,11 @@ func TestReloadRefusesAnotherFile(t *testing.T) {
 	var errs strings.Builder
 	require.Equal(t, cli.ExitUsage, runClient([]string{"reload", "--config", "other.yaml"}, io.Discard, &errs))
 	require.Contains(t, errs.String(), "the router reads "+own+", and not other.yaml")
-	r.expect(cli.ExitUsage, "reload --config missing.yaml")
+	advice := regexp.MustCompile(`--socket (\S+)`).FindStringSubmatch(errs.String())
+	require.Equal(t, r.initial.Socket, advice[1], "without the file, only this leads to the router")
+	errs.Reset()
+	require.Equal(t, cli.ExitUsage, runClient([]string{"reload", "--config", "missing.yaml", "--socket", advice[1]}, io.Discard, &errs))
+	require.Regexp(t, "cannot tell whether .*no such file", errs.String())
 	require.Equal(t, 100, weight(), "a refused command reloads nothing")
 
 	errs.Reset()
