@@ -2,6 +2,7 @@ package config
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"os"
 	"regexp"
@@ -11,6 +12,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/internal/node/access"
+	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 // A documentedKey is what docs/CONFIGURATION.md says in the line below a key's heading.
@@ -84,8 +88,21 @@ func TestDocumentedDefaults(t *testing.T) {
 			with, without := parseWith(t, path, key.byDefault), parseWith(t, path, "null")
 			require.Equal(t, without.DescribeFixed(), with.DescribeFixed(), path)
 			require.Equal(t, without.Timeouts.WithDefaults(), with.Timeouts.WithDefaults(), path)
+			require.Equal(t, listReloadable(without), listReloadable(with), path)
 		}
 	}
+}
+
+// listReloadable returns the settings that a reload may change. It leaves out a check's schedule, which gets its defaults
+// only when the check runs.
+func listReloadable(s *Settings) []any {
+	draft := access.Draft(s.Config)
+	service := draft.Services[0]
+	service.Check = nil // Functions are never equal.
+	service.CheckSchedule = health.Schedule{}
+	policy := fmt.Sprintf("%T", service.Policy) // Its parameters may be 0 for their defaults.
+	service.Policy = nil
+	return []any{draft.Weight, service, policy}
 }
 
 func TestDocumentedRestarts(t *testing.T) {
