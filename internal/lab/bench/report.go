@@ -208,7 +208,7 @@ func (t *table) write(b *bytes.Buffer) {
 func writeEstimates(b *bytes.Buffer, estimates []estimate) {
 	lines := [][]string{{"comparison", "median", "95 % confidence interval"}}
 	for _, e := range estimates {
-		interval := "–"
+		interval := "all runs: " + formatNumber(slices.Min(e.Samples)) + " to " + formatNumber(slices.Max(e.Samples)) // if they are too few
 		if low, high := e.Samples.confidenceInterval(); !math.IsNaN(low) {
 			interval = formatNumber(low) + " to " + formatNumber(high)
 		}
