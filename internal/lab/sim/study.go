@@ -10,7 +10,8 @@ import (
 
 // A Study is a set of scenarios that differ in some fields. A scenario file contains one.
 type Study struct {
-	// Title, Note and Targets are for people. Targets are the figures that the file's author expects, by any names.
+	// Title, Note and Targets are for people. Targets are the figures that the file's author expects, as in the
+	// scenarios of v0.1.0.
 	Title   string             `json:"title,omitempty"`
 	Note    string             `json:"note,omitempty"`
 	Targets map[string]float64 `json:"targets,omitempty"`
