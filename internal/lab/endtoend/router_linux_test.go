@@ -61,7 +61,7 @@ var buildCommand = sync.OnceValues(func() (path string, err error) {
 var buildTinyCommand = sync.OnceValues(func() (string, error) { return buildWithTag(batchsize.Tag) })
 
 var makeBuildDir = sync.OnceValue(func() (err error) {
-	if buildDir, err = os.MkdirTemp("", "field"); err != nil {
+	if buildDir, err = os.MkdirTemp("", "carom"); err != nil {
 		return err
 	}
 	return os.Chmod(buildDir, 0o755) // some routers run as another user

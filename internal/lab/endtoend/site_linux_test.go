@@ -137,7 +137,7 @@ func port(segment string, addrs ...string) lab.Port {
 
 func newHost(m machine, number int) *host {
 	t := m.t
-	dir, err := os.MkdirTemp("", "field") // t.TempDir is too long for a socket, and closed to other users
+	dir, err := os.MkdirTemp("", "carom") // t.TempDir is too long for a socket, and closed to other users
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, os.RemoveAll(dir)) })
 	pins := filepath.Join(dir, "bpf")

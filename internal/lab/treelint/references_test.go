@@ -241,7 +241,7 @@ func TestBrokenReferencesAreFound(t *testing.T) {
 					type Box struct { label; Width time.Duration }
 					func (*Box) Area() {}
 					type label struct { Name, text string }`)},
-				"internal/lab/endtoend/field_test.go": {Data: []byte(`package endtoend
+				"internal/lab/endtoend/endtoend_test.go": {Data: []byte(`package endtoend
 					func TestArea() { _ = row{name: "one-row"} }`)},
 				tt.file: {Data: []byte(tt.text)},
 			}
