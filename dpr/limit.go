@@ -10,9 +10,9 @@ import (
 // may have different limits. A connection takes its place with its SYN, and keeps it until the server's FIN or a reset. A SYN
 // that finds none waits at its entry host; see queue.go and invite.go.
 //
-// A SYN may be forged, so its handshake loses the place when it is overdue. The limit holds all the same: the ACK of such a
-// handshake needs a place again, and is dropped until there is one, as Linux does with a full accept queue. So
-// a host can afford to overbook while many handshakes are overdue.
+// A SYN may be forged, so its handshake loses the place when it is overdue, which takes 3 s at most. The limit holds all
+// the same: the ACK of such a handshake needs a place again, and is dropped until there is one, as Linux does with a full
+// accept queue. So a host can afford to overbook while many handshakes are overdue.
 //
 // With BPF the kernel keeps the places, by the same rules; see internal/datapath/bpf/src/limit.h.
 //

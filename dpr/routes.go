@@ -51,7 +51,8 @@ func (c *routeCache) mayCarry(entry *flowtable.Entry) (claim control.Claim, ok b
 		if to == nil || to.mode != L2 || v.foreign[entry.Key.Addr] {
 			return claim, false
 		}
-		// Only the engine tells a client that the path is narrower than the link.
+		// Only the engine tells a client that the path is narrower than the link. A peer that has no address of the
+		// client's IP version on the link is no next hop, so its connections stay with the engine, too.
 		hop := c.carrier.LinkTo(to.id).For(claim.Client.Addr())
 		return claim, hop.Addr.IsValid() && hop.MTU <= to.mtu
 	}

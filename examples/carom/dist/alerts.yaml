@@ -50,6 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no room for more redirected connections"
+      # Only the command has this metric. A program gets the error from Node.Reconfigure.
       - alert: CaromConfigurationRefused
         expr: increase(carom_config_reloads_total{result="failure"}[15m]) > 0
         labels: {severity: warning}

@@ -84,7 +84,8 @@ func parseOptions() *options {
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians. With 0, -lab measures only its comparisons")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
-	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {
+	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated; "+
+		"all routers share the cores, and 64 can overload two", func(list string) error {
 		for item := range strings.SplitSeq(list, ",") {
 			hosts, err := strconv.Atoi(item)
 			if err != nil || hosts < 2 || hosts > 250 {

@@ -18,6 +18,8 @@ import (
 // A checkpoint is what a router leaves in the kernel, beside its flows. These flows depend on the peers, and on the
 // hosts that were taken over, so the next router must judge these hosts although it may never hear from them.
 // That router may be of another release, so the names in JSON must not change.
+//
+// It is not a file, since it must live and die with the flows that it explains.
 type checkpoint struct {
 	spec.Legacy
 	Written time.Time        `json:"written"`
