@@ -1,4 +1,4 @@
-# Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/OPERATING.md says what
+# Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/MONITORING.md says what
 # to do about each, under "Alerts".
 groups:
   - name: carom

@@ -248,7 +248,7 @@ func saveAndLoadRulesets(s *site) {
 		}
 	})
 	holdConnections(s) // these are not in the files
-	// A connection that has a packet under way while the tables are replaced is reset; see FAULTS.md.
+	// A connection that has a packet under way while the tables are replaced is reset.
 	for _, h := range s.hosts {
 		await(s.t, "the client has sent its delayed ACKs", func() (string, bool) {
 			unacknowledged := h.shell("ss -Htn state established sport = :80 | awk '$2 > 0'")

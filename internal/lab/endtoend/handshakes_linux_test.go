@@ -96,7 +96,7 @@ var handshakeSituations = []situation{
 	{name: "late-syn-ack", warns: []string{logtest.Redispatches}, hosts: 2, arrange: redirectAll, play: acceptLate},
 	{
 		// Here the SYN-ACKs of two peers are late, and both may arrive. A NAT would then reset the client, as
-		// docs/FAULTS.md says, so there is none.
+		// dpr/handshake.go says, so there is none.
 		name: "late-syn-ack-third-host", warns: []string{logtest.Redispatches}, noNAT: true,
 		arrange: redirectAll, play: acceptLate,
 	},
