@@ -1,4 +1,4 @@
-# Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/OPERATING.md says what
+# Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/MONITORING.md says what
 # to do about each, under "Alerts".
 groups:
   - name: carom
@@ -50,6 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no room for more redirected connections"
+      # Only the command has this metric. A program gets the error from Node.Reconfigure.
       - alert: CaromConfigurationRefused
         expr: increase(carom_config_reloads_total{result="failure"}[15m]) > 0
         labels: {severity: warning}
