@@ -34,7 +34,7 @@ var exitStatuses = []struct {
 	{cli.ExitOK, "any", "It has succeeded. `doctor` may still have notes, and `check` warnings."},
 	{cli.ExitOK, "`drain --service NAME --wait`", "That service's server may be restarted."},
 	{cli.ExitOK, "`drain --wait` of a whole host", "The machine may be switched off."},
-	{cli.ExitFailed, "any", "It has failed, or has found a problem."},
+	{cli.ExitFailed, "any", "It has failed, or has found a problem. That includes a `reload` whose file the router refuses."},
 	{cli.ExitUsage, "any", "The arguments or the configuration are invalid, and nothing was changed."},
 	{cli.ExitUnreachable, "any but `drain --wait`", "The router cannot be reached. `drain --wait` exits with 1 in that case."},
 	{cli.ExitOldConnections, "`drain --wait`", "The time has run out, but the peers take the new clients, and only old connections remain."},
