@@ -16,6 +16,7 @@ import (
 
 // The kernel carries the segments in the middle of a TCP connection by itself, if their tuple was added and has a route. A
 // route is an address, and a set that says what to do with it. Add and Delete take a tuple's route away.
+// A route only caches the engine's decision: the kernel keeps no TCP state for it, and chooses nothing.
 //
 // A carried segment passes the entry host's output chain, which the engine's packets skip. If a firewall stops it there,
 // later segments go to the engine, and the firewall's reset is dropped.

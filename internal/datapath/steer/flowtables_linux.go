@@ -12,7 +12,8 @@ import (
 )
 
 // A flowtable forwards the packets of a connection past all hooks. The replies of a container would leave untranslated,
-// and no rule of ours can keep a connection out of it.
+// and no rule of ours can keep a connection out of it. The BPF datapath is not affected: its programs run on the
+// interface, which offloaded packets still pass.
 
 const flowtableHazard = `this host takes no redirected clients, since a rule with "flow add" would let a container's replies pass the router by: ` +
 	`exempt the ports of all services in that rule, as in "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast", or use the BPF datapath`

@@ -108,6 +108,8 @@ func (r *ruleset) writeIngress(t *table) {
 // writeOtherInterfaces leaves a packet to the kernel if the engine would deliver it on another interface than the one by
 // which it came. A peer's probes by L2 then get no reply, so the peer chooses the tunnel. The segments of claimed TCP
 // connections are still captured, since they cannot be forged blindly, and the kernel would reset them.
+//
+// Unlike BPF, the engine cannot deliver a packet on the interface by which it came, since the TUN does not tell that.
 func (r *ruleset) writeOtherInterfaces(t *table) {
 	if len(r.Interfaces) < 2 {
 		return

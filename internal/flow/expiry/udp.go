@@ -22,6 +22,7 @@ func MaxLastingUDP(maxFlows, tcpFlows int) int { return (maxFlows - tcpFlows + 1
 //
 // A lookup may be a session that is quiet after one exchange, so it lasts while there is plenty of room. But a name
 // server's lookups would fill any table, so they leave half of the limit to sessions.
+// A port that a resolver uses again while its flow lasts counts as a session.
 func RoomToLast(limit int, isSession bool) int {
 	if isSession {
 		return limit

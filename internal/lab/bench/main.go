@@ -19,6 +19,7 @@
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples. -web takes about 45 minutes, or five with -short, and -out keeps its picture.
+// Without further flags, -lab takes an hour.
 //
 // In -faults, 75 % of the connections dial the first host. Long connections are echo sessions, downloads, uploads, and
 // HTTP requests and upgrades through nginx. All transfer data ten times a second, and every byte is checked. Beside

@@ -16,7 +16,7 @@ const (
 )
 
 // measureMaps measures the routers' BPF maps. It must run before any other traffic, whose entries would
-// expire meanwhile.
+// expire meanwhile. The figures include neither sockets nor the data that is stored in them.
 func (l *labRun) measureMaps() {
 	if !listIncludes(l.o.only, "maps") || l.testbed(caromL2) == nil && l.testbed(caromLocal) == nil {
 		return

@@ -31,6 +31,7 @@ type millionRun struct {
 }
 
 // runMillion opens a crowd of connections on three hosts, and restarts each router. Then the first host dies and returns.
+// The hosts' tables are so large that a standby has room for the flows of two hosts.
 func runMillion(ctx context.Context, o *options) (_ *report, err error) {
 	if err := lab.Available(); err != nil {
 		return nil, err

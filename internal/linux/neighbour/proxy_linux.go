@@ -275,6 +275,9 @@ func (s *Proxy) readFrames(conn net.PacketConn, handle func(frame []byte, from n
 // Announce sends gratuitous ARP or unsolicited neighbour advertisements, now and twice more within the next seconds.
 // Use it for the host's own addresses when it comes back after a standby has proxied them. An address that SetProxied
 // has named is announced a little later, and only if no other machine turns out to have it.
+//
+// Limit: some Wi-Fi chips pass on only the ARP requests for the interface's own addresses. An announcement still attracts
+// the clients, but once their ARP entries expire, nobody answers for a proxied address.
 func (s *Proxy) Announce(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

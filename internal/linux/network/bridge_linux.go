@@ -11,6 +11,9 @@ import (
 
 // FindBridgedNAT looks for a service whose packets a bridge translates before tc's hook sees them, as it does with
 // br_netfilter and a published port. It returns a warning with the cure, or "".
+//
+// The sysctl exists only once br_netfilter is loaded, so /etc/sysctl.d can set it only if the module is loaded at boot.
+// Rules for a bridge's ports may miss redirected packets in any case, since those are delivered on the bridge itself.
 func (h *Host) FindBridgedNAT(view *View, services []dpr.Service) string {
 	for _, s := range services {
 		for _, a := range s.Addrs {

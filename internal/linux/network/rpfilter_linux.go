@@ -12,6 +12,8 @@ import (
 
 // ReversePathWarning implements Stack. The router delivers all clients of a virtual address on one interface; see
 // View.Ingress. A strict filter there drops the clients whose route leads to another interface.
+// In user space, that concerns even clients that are not redirected, and they hang. With BPF, redirected TCP clients wait
+// a second, their UDP fails, and healthy peers are ejected.
 func (h *Host) ReversePathWarning(addrs []netip.Addr) string {
 	virtual := slices.DeleteFunc(h.VirtualAddrs(addrs), netip.Addr.Is6) // IPv6 has no rp_filter.
 	if len(virtual) == 0 {

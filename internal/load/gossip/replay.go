@@ -50,6 +50,8 @@ func tagOf(b, key []byte, to netip.AddrPort) []byte {
 }
 
 // A replayFilter checks the trailers of the datagrams to one host. Only one goroutine may use it.
+//
+// Limit: it begins empty with each run, so a recorded datagram can get one response after each restart.
 type replayFilter struct {
 	self        netip.AddrPort
 	maxSessions int

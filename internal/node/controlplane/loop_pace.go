@@ -82,6 +82,8 @@ func (l *loop) readReports(st *loopState) {
 }
 
 // chooseReportPause returns for how long reports may queue up, so that they do not wake this process one by one.
+// A host that redirects nothing therefore learns of a peer's drain or failure up to 250 ms later, unless it uses gossip
+// or a shorter period than the default.
 func chooseReportPause(st *loopState, period time.Duration) time.Duration {
 	isIdle := !st.joining && len(st.inUse) == 0
 	isLargeCluster := len(st.cluster.Peers) > 2*readsPerPeriod

@@ -77,6 +77,7 @@ func (r *reporter) observe(st *loopState) hostFacts {
 		isBridged:   r.network.HasBridge(),
 	}
 	copy(facts.inside[:], r.listInside(st.spec.OwnReport().Node.Addr(), facts.own))
+	// A program can give up its privileges at any time, as by setuid, so they are read at each check of the host.
 	if r.checkPrivileges != nil {
 		facts.privilegeLoss = r.checkPrivileges()
 	}

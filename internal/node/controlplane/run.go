@@ -119,6 +119,8 @@ func (r *Run) start(ctx context.Context) *goroutines {
 
 // stop ends a router. isClosed is false if a part has failed, or the context of Execute is done. carom takes no part in a server's
 // stop, so no step waits for a connection to end. TestOrderOfAStop pins the order of the steps.
+//
+// Closing the servers' listeners and asking their clients to reconnect would break streams and slow requests.
 func (r *Run) stop(g *goroutines, isClosed bool) error {
 	// 1. Tell the peers which servers end with this program, since the health checks would be too late. This needs the loop
 	// and the transport. The mark comes before the command, since the loop may be waiting for the stuck functions of all
@@ -135,6 +137,7 @@ func (r *Run) stop(g *goroutines, isClosed bool) error {
 
 	// 3. Let the loop take leave of the peers: it hands the redirected connections to the next router, or resets them. That
 	// needs the packet loop and the control channel, so these still run.
+	// A router cannot know whether it will be back, so it resets them only if no state can stay in the kernel.
 	close(g.workersEnded)
 	g.loop.Wait()
 

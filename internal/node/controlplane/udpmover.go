@@ -54,6 +54,8 @@ const releaseInterval = 1400 * time.Millisecond
 
 // moveUnreplied asks each host in loopState.UDPDrains to give up the UDP flows which its server has never answered, so that
 // they are placed anew. It asks once in releaseInterval at most.
+//
+// Such a flow has no session to lose. Its sender may never pause, as with syslog, and would keep a drain from finishing.
 func (m *udpMover) moveUnreplied(st *loopState, now time.Time) {
 	last := m.releaseAt
 	m.releaseAt = make(map[hostService]time.Time)
