@@ -1,6 +1,7 @@
 // The camera follows a point on the face. Its pictures never leave the browser.
 import * as board from './board.js'
 import {Pointer, Steps} from './head.js'
+import {isRescuing} from './inputs.js'
 import {key} from '../api.js'
 import {make} from '../dom.js'
 import {settings} from './settings.js'
@@ -32,7 +33,7 @@ export function follow() {
   hint.textContent = 'The picture stays in this browser.'
   start().catch(e => {
     status.replaceChildren(...explainError(e))
-    hint.textContent = 'Press any key to go on without it.'
+    hint.textContent = 'Press any key or click here to go on without it.'
   })
   return () => {
     ended = place.hidden = dot.hidden = true
@@ -103,6 +104,12 @@ export function createFrameHandler(tracker = new Tracker(width, height)) {
     seen.x = [Math.min(seen.x[0], x), Math.max(seen.x[1], x)]
     seen.y = [Math.min(seen.y[0], y), Math.max(seen.y[1], y)]
     point.style.translate = `${x / width * video.clientWidth}px ${y / height * video.clientHeight}px`
+    if (isRescuing()) { // the head must not take the lit tile away
+      dot.hidden = true
+      pointer.pause()
+      steps.pause()
+      return say('Tiles light up in turn')
+    }
     if (settings.input === 'steps') {
       dot.hidden = true
       steps.move(x, y, now, dt, settings.hold)

@@ -1,7 +1,7 @@
 // Touch, mouse and keyboard always work. One other input can be active at the same time.
 import * as board from './board.js'
 import {follow} from './camera.js'
-import {back} from './screens.js'
+import {back, isCareful} from './screens.js'
 import {settings, usesCamera} from './settings.js'
 
 const arrows = {ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1]}
@@ -11,7 +11,7 @@ let rescue // the AbortController of the last rescue
 // A rescue ends by itself after each of at most 14 tiles was lit twice, since a head cannot end it.
 const rescueTurns = 28
 
-// isRescuing says that a key works the console in place of the chosen input.
+// isRescuing says that a key or a click works the console in place of the chosen input.
 export const isRescuing = () => rescue?.signal.aborted === false
 
 // listen starts the input in the settings, and stops the last one.
@@ -21,28 +21,37 @@ export function listen() {
   if (usesCamera()) stop = follow()
   else if (settings.input === 'hands') stop = () => {}
   else {
-    const scanning = scan({clicks: settings.input === 'switch'})
+    const scanning = scan({anywhere: settings.input === 'switch'})
     stop = () => scanning.abort()
   }
 }
 
 const isPlain = e => !arrows[e.key] && !['Escape', 'Tab', 'Shift', 'Control', 'Alt', 'Meta'].includes(e.key) && !e.ctrlKey && !e.altKey && !e.metaKey
 
-// Somebody with only one key may have chosen an input that they cannot use. So a key that would do nothing starts a
-// rescue: the tiles light up in turn. Whoever uses an arrow, Tab or a pointer does not need that.
+const isOnMiddle = e => !!e.target.closest('#middle') && !e.target.closest('a')
+
+// startRescue lights up the tiles in turn. It leaves a question first, or else two stray keys would say yes.
+function startRescue() {
+  if (isCareful) back()
+  rescue = scan({turns: rescueTurns})
+}
+
+// Somebody with only one switch may have chosen an input that they cannot use. So a key that would do nothing starts a
+// rescue, and so does a click on the middle. Whoever uses an arrow or Tab, or points elsewhere, does not need that.
 addEventListener('keydown', e => {
   if (arrows[e.key]) { board.move(...arrows[e.key]); e.preventDefault() }
   if (e.key === 'Escape') back()
   if (arrows[e.key] || e.key === 'Tab') rescue?.abort()
   const pressesTile = ['Enter', ' '].includes(e.key) && board.hasSelection()
-  if (isPlain(e) && !pressesTile && !e.repeat) rescue = scan({turns: rescueTurns})
+  if (isPlain(e) && !pressesTile && !e.repeat) startRescue()
 })
+addEventListener('click', e => isOnMiddle(e) && !isRescuing() && startRescue())
 addEventListener('pointerdown', () => rescue?.abort())
 
-// scan lights up the tiles in turn. Any key presses the lit tile, and if clicks is set so does a click
-// anywhere. A long press counts only once. It ends after so many turns without a press, or by the AbortController that
-// it returns.
-function scan({clicks, turns = Infinity}) {
+// scan lights up the tiles in turn. Any key presses the lit tile. So does a click on the middle, or anywhere if
+// that is set. A long press counts only once. It ends after so many turns without a press, or by the AbortController
+// that it returns.
+function scan({anywhere, turns = Infinity}) {
   const end = new AbortController(), options = {capture: true, signal: end.signal}
   let last = 0, idle = 0, timer
   const turn = () => {
@@ -62,10 +71,9 @@ function scan({clicks, turns = Infinity}) {
   }
   addEventListener('keydown', e => isPlain(e) && press(e), options)
   addEventListener('keyup', e => isPlain(e) && e.preventDefault(), options)
-  if (clicks) {
-    addEventListener('pointerdown', press, options)
-    addEventListener('click', e => e.isTrusted && (e.preventDefault(), e.stopPropagation()), options)
-  }
+  const counts = e => anywhere || isOnMiddle(e)
+  addEventListener('pointerdown', e => counts(e) && press(e), options)
+  addEventListener('click', e => counts(e) && e.isTrusted && (e.preventDefault(), e.stopPropagation()), options)
   timer = setTimeout(turn, settings.scan)
   end.signal.onabort = () => clearTimeout(timer)
   return end
