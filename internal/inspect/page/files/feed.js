@@ -1,7 +1,7 @@
 import {Locked} from './api.js'
 
 // A response may take 3 s if a peer hangs, so a value is old only when it is overdue by much more.
-const graceSeconds = 8
+export const graceSeconds = 8
 
 // A Feed polls the API, and knows how old its value is.
 export class Feed {
