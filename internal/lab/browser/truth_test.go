@@ -4,12 +4,15 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/eligibility"
 )
 
 // While the router does not respond, the figures are marked as old, and nothing can be changed, not even by a question
@@ -54,6 +57,45 @@ func testFailingEvents(t *testing.T, b *browser) {
 	tab.awaitText("#events", "it is broken")
 	tab.awaitText("#events", "These events are old")
 	tab.awaitText("#headline", "4 hosts up")
+}
+
+// Without a new history the last one stays, marked as old, and hosts can be drained. That also works without any.
+func testFailingHistory(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.override("/api/history", refuse(http.StatusInternalServerError, "it is broken"))
+	tab.awaitText("#notices", "The plots and bars are old")
+	require.Contains(t, tab.text("#since"), "until")
+	require.Equal(t, "30", tab.text("#rows .served b"))
+	tab.askToDrain("h3")
+	tab.click("Drain h3")
+	tab.awaitText("#headline", "3 of 4 hosts up")
+
+	tab.do(chromedp.Reload())
+	tab.awaitText("#notices", "it is broken")
+	tab.askToDrain("h2")
+	tab.click("Drain h2")
+	tab.override("/api/history", nil)
+	tab.wait("!document.querySelector('#notices').innerText")
+}
+
+// A host that reports, but is too busy to respond, can be drained and undrained.
+func testBusyPeer(t *testing.T, b *browser) {
+	tab := b.open(t, 1280, 860)
+	tab.editHosts(func(h object) {
+		if h["id"] == "h3" {
+			h["error"], h["drain"] = "it has not responded in time", []string{}
+		}
+	})
+	tab.loadDashboard()
+	tab.askToDrain("h3")
+	tab.click("Drain h3")
+	tab.wait(fmt.Sprintf(usableButton, "Take connections again…"))
+
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands"))
+	for _, name := range []string{"Hosts", "h3", "Undrain", "Yes, undrain h3"} {
+		tab.pressTile(name)
+	}
+	require.Equal(t, []string{"drain h3", "undrain h3"}, tab.requestedChanges())
 }
 
 // A restarted router has another secret, and no history. The page asks for the new link, and works with it.
@@ -135,6 +177,59 @@ func testServedBar(t *testing.T, b *browser) {
 	tab.override("/api/history", tab.respond(past))
 	tab.loadDashboard()
 	require.Equal(t, "0", tab.text("#rows .served b"))
+	require.Equal(t, "in the last 10 s", tab.text("#since"))
+}
+
+// If the whole cluster has had no connection in ten seconds, the bars count for longer.
+func testQuietSite(t *testing.T, b *browser) {
+	past := history(hosts, time.Now())
+	for _, h := range past["hosts"].(object) {
+		for _, kind := range []string{"dialled", "served"} {
+			counts := h.(object)[kind].([]int)
+			clear(counts[len(counts)-15:])
+		}
+	}
+	tab := b.open(t, 1280, 860)
+	tab.override("/api/history", tab.respond(past))
+	tab.loadDashboard()
+	require.Equal(t, "in the last 60 s", tab.text("#since"))
+	require.Equal(t, "96", tab.text("#rows .served b"))
+}
+
+// excludePeers makes h1 exclude all of its peers, for a reason, at one frontend or at all ("").
+func (t *tab) excludePeers(reason, frontend string) {
+	t.editHosts(func(h object) {
+		if h["id"] != "h1" {
+			return
+		}
+		for _, id := range hosts[1:] {
+			x := object{"service": "web", "host": id, "frontend": frontend, "reason": reason, "why": reason}
+			h["exclusions"] = append(h["exclusions"].([]object), x)
+		}
+	})
+}
+
+// The warning before a drain names an address that no peer serves, and so does the row afterwards.
+func testLoneAddress(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.excludePeers("no-counterpart", "2001:db8::1")
+	tab.askToDrain("h1")
+	tab.awaitText("#sure", "No other host can take the clients of web at 2001:db8::1,")
+	tab.click("Drain h1")
+	tab.awaitText("#rows .why", "Serves only the clients of web at 2001:db8::1 that dial it")
+}
+
+// Ejected peers get clients again when no other host can serve them, so they are no reason for a warning.
+func testEjectedPeers(t *testing.T, b *browser) {
+	tab := b.dashboard(t)
+	tab.askToDrain("h1")
+	for _, reason := range []eligibility.Reason{
+		eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion, eligibility.PathLossy,
+	} {
+		tab.excludePeers(string(reason), "")
+		tab.awaitText("#rows", string(reason))
+		require.Empty(t, tab.text("#sure-warning"), reason)
+	}
 }
 
 // Both pages warn before the last host is drained. Afterwards each host serves the clients that dial it.
@@ -221,10 +316,9 @@ func testSlider(t *testing.T, b *browser) {
 	moment := tab.text("#moment")
 	figure := tab.text("#rows output")
 	tab.override("/api/history", tab.respond(history(hosts, now.Add(time.Minute))))
-	tab.awaitRedraw()
+	tab.wait("document.querySelector('#when').value === '70'")
 	require.Equal(t, moment, tab.text("#moment"))
 	require.Equal(t, figure, tab.text("#rows output"))
-	require.Equal(t, "70", value[string](tab, "document.querySelector('#when').value"))
 }
 
 // An ID keeps its case, also at the start of a reason.
@@ -241,7 +335,7 @@ func testCaseOfIDs(t *testing.T, b *browser) {
 	require.Contains(t, tab.text("#text"), "h2 had 10")
 }
 
-// The console's figures follow the cluster, while the selection stays. Without a router it shows none.
+// The console's figures follow the cluster, while the selection stays, and also after a change.
 func testConsoleIsCurrent(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.hurry()
@@ -259,24 +353,111 @@ func testConsoleIsCurrent(t *testing.T, b *browser) {
 		tab.pressTile(name)
 	}
 	tab.awaitRedraw()
-	require.Equal(t, "h3 is draining.", tab.text("h1"))
+	require.Equal(t, "3 of 4 hosts up", tab.text("h1"))
+	require.Regexp(t, `h3 was drained at .*\d\d:\d\d:\d\d\.`, tab.text("#text"))
 	require.Equal(t, []string{"drain h3"}, tab.requestedChanges(), "a change is not repeated")
 
-	tab.override("/api/", hangUp)
-	tab.awaitText("#text", "does not respond")
-	require.Equal(t, []string{"Try again"}, tab.tileNames())
+	tab.silence("h2")
+	tab.awaitTitle("2 of 4 hosts up")
+	tab.do(chromedp.EmulateViewport(360, 740))
+	require.Empty(t, value[[]string](tab, clipped))
 }
 
-// pressByOneKey presses a key until the tiles light up, and again when the tile with this name is lit. JavaScript in the
-// page presses the key, since the test might be too late.
-func (t *tab) pressByOneKey(name string) {
+// While renewals fail or hang, a screen stays, is marked as old, and offers no change. It recovers without a press.
+// The error of a change stays.
+func testConsoleGrowsOld(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.hurry()
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands#key=" + secret))
+	tab.pressTile("Hosts")
+	tab.pressTile("h3")
+	value[any](tab, "AbortSignal.timeout = () => undefined; null")
+	release := make(chan struct{})
+	resume := sync.OnceFunc(func() { close(release) })
+	defer resume()
+	stall := func(w http.ResponseWriter, r *http.Request) {
+		<-release
+		hangUp(w, r)
+	}
+	for _, fault := range []http.HandlerFunc{hangUp, stall} {
+		tab.override("/api/", nil)
+		tab.wait(fmt.Sprintf(tileNamed, "'Drain'") + " && !document.body.innerText.includes('are old')")
+		tab.override("/api/", fault)
+		tab.awaitText("body", "These figures are old")
+		require.Equal(t, "h3", tab.text("h1"))
+		require.Equal(t, []string{"Connections", "How it is", "Back"}, tab.tileNames())
+		require.Empty(t, value[[]string](tab, clipped))
+	}
+	tab.override("/api/", nil)
+	resume()
+
+	tab.override("/api/hosts/", refuse(http.StatusBadGateway, "it is broken"))
+	tab.pressTile("Drain")
+	tab.pressTile("Yes, drain h3")
+	value[any](tab, "new Promise(done => setTimeout(done, 5000)).then(() => null)") // by the page's timers, so after any renewal's
+	require.Contains(t, tab.text("#text"), "it is broken")
+	require.NotContains(t, tab.text("body"), "are old")
+}
+
+// A screen's own exit is on its first page only. The others lead back.
+func testConsoleLaterPages(t *testing.T, b *browser) {
+	tab := b.console(t, "steps", "{size: 'large'}")
+	tab.pressTile("More")
+	require.Equal(t, []string{"Connections", "Events", "Back"}, tab.tileNames())
+	for _, name := range []string{"Back", "My way", "More", "More", "Try it", "More"} {
+		tab.pressTile(name)
+	}
+	require.Contains(t, tab.tileNames(), "Back")
+}
+
+// A stray key leaves a question, so that a second one cannot say yes. Somebody who came with one key still can.
+func testStrayKeys(t *testing.T, b *browser) {
+	tab := b.console(t, "hands", "{scan: 3600000}") // the test lights the tiles
+	for _, name := range []string{"Hosts", "h3", "Drain"} {
+		tab.pressTile(name)
+	}
+	tab.do(chromedp.KeyEvent("x"))
+	tab.awaitTitle("h3")
+	require.Empty(t, tab.requestedChanges())
+
+	for _, title := range []string{"Drain h3?", "3 of 4 hosts up"} {
+		value[any](tab, "import('/console/board.js').then(board => board.next())")
+		tab.wait(oneKey + ", document.querySelector('h1').textContent === " + quote(title)) // a key soon after another is ignored
+	}
+	tab.awaitText("#text", "h3 was drained at")
+}
+
+// While the tiles light up in turn, a working camera leaves them alone.
+func testRescueWithCamera(t *testing.T, b *browser) {
+	tab := b.console(t, "pointer", "{scan: 3600000}")
+	u := sitDown(tab, "pointer")
+	u.move(.5, headPosition{0, 0, 0})
+	u.move(.5, headPosition{0, .5, .5})
+	tab.do(chromedp.KeyEvent("x"))
+	value[any](tab, "import('/console/board.js').then(board => board.next())")
+	const lit = "document.querySelector('.selected span')?.textContent ?? ''"
+	before := value[string](tab, lit)
+	require.Empty(t, u.move(2))
+	require.Equal(t, before, value[string](tab, lit))
+}
+
+// What a switch sends, in JavaScript.
+const (
+	oneKey   = "document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key: 'x', bubbles: true, cancelable: true}))"
+	oneClick = `['pointerdown', 'click'].forEach(type =>
+		document.querySelector('#middle').dispatchEvent(new PointerEvent(type, {bubbles: true, cancelable: true})))`
+)
+
+// pressBySwitch uses a switch until the tiles light up, and again when the tile with this name is lit. JavaScript in the
+// page does that, since the test might be too late.
+func (t *tab) pressBySwitch(signal, name string) {
 	t.Helper()
 	t.wait(fmt.Sprintf(tileNamed, quote(name)))
 	value[any](t, `import('/console/inputs.js').then(inputs => {
-		const key = () => document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key: 'x', bubbles: true, cancelable: true}))
+		const key = () => `+signal+`
 		const done = new AbortController()
 		window.isPressed = false
-		addEventListener('click', () => { done.abort(); window.isPressed = true }, {capture: true, signal: done.signal})
+		addEventListener('click', e => { if (e.target.matches('button')) { done.abort(); window.isPressed = true } }, {capture: true, signal: done.signal})
 		addEventListener('focusin', e => e.target.matches('button') && e.target.firstChild.textContent === `+quote(name)+` && setTimeout(key), {signal: done.signal})
 		const timer = setInterval(() => inputs.isRescuing() || key(), 50)
 		done.signal.onabort = () => clearInterval(timer)
@@ -285,21 +466,30 @@ func (t *tab) pressByOneKey(name string) {
 	t.wait("window.isPressed")
 }
 
-// Somebody who has only one key, and has chosen an input that they cannot use, gets back, also after a reload.
+// Somebody who has only one key or click, and has chosen an input that they cannot use, gets back, also after a reload.
 func testConsoleWayBack(t *testing.T, b *browser) {
-	for _, choice := range []string{"Camera, by steps", "Hands"} {
+	for _, tt := range []struct{ choice, signal string }{
+		{"Camera, by steps", oneKey}, {"Hands", oneKey}, {"Camera, by steps", oneClick}, {"Hands", oneClick},
+	} {
 		tab := b.loadConsole(t, "", "{scan: 60}")
-		tab.pressTile(choice)
-		if choice != "Hands" {
+		tab.pressTile(tt.choice)
+		if tt.choice != "Hands" {
 			tab.awaitText("#camera", "No camera is connected")
 			require.Contains(t, tab.text("#camera"), "Press any key")
 		}
 		tab.do(chromedp.Reload())
 		for _, name := range []string{"My way", "Input", "One switch"} {
-			tab.pressByOneKey(name)
+			tab.pressBySwitch(tt.signal, name)
 		}
-		require.Equal(t, "switch", value[string](tab, "JSON.parse(localStorage.getItem('console')).input"), choice)
+		require.Equal(t, "switch", value[string](tab, "JSON.parse(localStorage.getItem('console')).input"), tt.choice)
 	}
+
+	// A mouse that has clicked on the middle still presses the tile that it points at.
+	tab := b.console(t, "hands", "{scan: 3600000}")
+	tab.do(chromedp.MouseClickXY(400, 250))
+	require.True(t, value[bool](tab, "import('/console/inputs.js').then(inputs => inputs.isRescuing())"))
+	tab.do(chromedp.MouseClickXY(700, 400))
+	tab.awaitTitle("My way")
 }
 
 // The practice can be skipped, and promises no speed for hands, which have none.
