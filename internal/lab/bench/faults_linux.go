@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	// newPerSecond is the number of new connections per second. Each must get its response within newLimit.
+	// newPerSecond is the number of new connections per second. Each must get its response within newLimit. Clients
+	// retransmit a SYN after 1 and 3 s, so a connection fails if its first two SYNs get lost.
 	newPerSecond = 40
 	newLimit     = 3 * time.Second
 	// progressLimit is how long a connection may take to continue after an event, and finishLimit how long
