@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"errors"
 	"net/netip"
 	"slices"
 	"time"
@@ -130,6 +131,17 @@ func (f *family) storeRoute(offset uint32) nft.Match {
 	return nft.Match{store}
 }
 
+// forbidsRewriting reports whether the kernel refuses rules that change addresses, as recent ones do in a user namespace.
+func (d *Device) forbidsRewriting() bool {
+	var x nft.Transaction
+	t := ipv4.table(&x, tableName+"_trial")
+	t.Create()
+	t.AddChain("rewrite")
+	address := &expr.Immediate{Register: routeRegister, Data: make([]byte, t.addrLen)}
+	t.AddRule("rewrite", nft.Match{address}, t.storeRoute(t.src))
+	return errors.Is(x.DryRun(d.nft), unix.EPERM)
+}
+
 // sendVia sends a copy to the neighbour of its route. The copy passes the firewall before the original goes on.
 func (f *family) sendVia() nft.Match {
 	return slices.Concat(f.loadRoute(f.src), nft.SetMark(markCarried), nft.Match{&expr.Dup{RegAddr: routeRegister}})
@@ -171,12 +183,14 @@ func (r *ruleset) writeCarry(t *table) {
 	if !r.links.mayHaveFQ {
 		t.AddRule("midstream", nft.In(t.tuple(), setPassed), hasHops, t.sendVia(), nft.Drop)
 	}
-	t.addOwnRule("midstream", r.ingressNames, r.peerAddrs(),
-		nft.In(t.tuple(), setTo), alive, t.loadRoute(t.src), t.storeRoute(t.dst), nft.GoTo("carried_in"))
+	if !r.cannotRewrite {
+		t.addOwnRule("midstream", r.ingressNames, r.peerAddrs(),
+			nft.In(t.tuple(), setTo), alive, t.loadRoute(t.src), t.storeRoute(t.dst), nft.GoTo("carried_in"))
+		t.AddRule("midstream_reply", nft.In(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), nft.SetMark(Mark), nft.Accept)
+	}
 	if !r.links.mayHaveFQ {
 		t.AddRule("midstream", nft.In(t.tuple(), setVia), hasHops, alive, nft.GoTo("try_via"))
 	}
-	t.AddRule("midstream_reply", nft.In(t.tuple(), setFrom), noteBusy, t.loadRoute(t.dst), t.storeRoute(t.src), nft.SetMark(Mark), nft.Accept)
 	t.addClientWorkRules("carried_in")
 	t.AddRule("carried_in", nft.SetMark(0), nft.Accept)
 	t.writeViaTrial(noteBusy)
@@ -217,6 +231,10 @@ func (r *ruleset) writeRouteControl(t *table) {
 		chain := "add_" + kind.set
 		t.AddChain(chain)
 		t.AddRule("control", operationIs(kind.operation), nft.GoTo(chain))
+		if r.cannotRewrite {
+			t.AddRule(chain, nft.Drop)
+			continue
+		}
 		t.AddRule(chain, nft.In(t.tuple(), kind.set), nft.Drop)
 		t.AddRule(chain, t.loadRoute(kind.client), t.storeRoute(t.src), nft.Drop) // The key is taken. nft wants the value to be used.
 		t.AddRule(chain, t.updateRoutes(nft.DynsetAdd, kind.client), kind.isOpen, t.tuple(), nft.UpdateSet(nft.DynsetAdd, kind.set), nft.Drop)
