@@ -427,6 +427,19 @@ func testStrayKeys(t *testing.T, b *browser) {
 	tab.awaitText("#text", "h3 was drained at")
 }
 
+// Stray clicks at a steady pace press each screen's first lit tile, so at a question that must be No.
+func testStrayClicks(t *testing.T, b *browser) {
+	tab := b.console(t, "hands", "{scan: 60}")
+	tab.pressTile("Hosts")
+	tab.pressTile("h3")
+	value[any](tab, `addEventListener('focusin', e => {
+		if (e.target.matches('button') && document.querySelector('h1').textContent === 'Drain h3?') window.firstLit ??= e.target.textContent
+	}), null`)
+	tab.pressBySwitch(oneClick, "Drain")
+	tab.wait("!!window.firstLit")
+	require.Equal(t, "No", value[string](tab, "window.firstLit"))
+}
+
 // While the tiles light up in turn, a working camera leaves them alone.
 func testRescueWithCamera(t *testing.T, b *browser) {
 	tab := b.console(t, "pointer", "{scan: 3600000}")
@@ -483,6 +496,13 @@ func testConsoleWayBack(t *testing.T, b *browser) {
 		}
 		require.Equal(t, "switch", value[string](tab, "JSON.parse(localStorage.getItem('console')).input"), tt.choice)
 	}
+
+	// The click that chooses an input starts no rescue, which would keep a camera from working.
+	chooser := b.console(t, "hands", "{scan: 60}")
+	for _, name := range []string{"My way", "Input", "Camera, by steps"} {
+		chooser.pressBySwitch(oneClick, name)
+	}
+	require.False(t, value[bool](chooser, "import('/console/inputs.js').then(inputs => inputs.isRescuing())"))
 
 	// A mouse that has clicked on the middle still presses the tile that it points at.
 	tab := b.console(t, "hands", "{scan: 3600000}")

@@ -151,6 +151,8 @@ export function move(dx, dy) {
 // next selects the next tile.
 export const next = () => select(tiles[(tiles.indexOf(selected()) + 1) % tiles.length]?.button ?? middle)
 
+export const last = () => select(tiles.at(-1)?.button ?? middle)
+
 export const press = () => selected()?.button.click()
 
 // fill shows how soon the selected tile is pressed, from 0 to 1.

@@ -45,8 +45,15 @@ addEventListener('keydown', e => {
   const pressesTile = ['Enter', ' '].includes(e.key) && board.hasSelection()
   if (isPlain(e) && !pressesTile && !e.repeat) startRescue()
 })
-addEventListener('click', e => isOnMiddle(e) && !isRescuing() && startRescue())
-addEventListener('pointerdown', () => rescue?.abort())
+let isClickFree = false // no scan has taken this click's pointerdown for a press
+addEventListener('pointerdown', () => {
+  rescue?.abort()
+  isClickFree = true
+})
+addEventListener('click', e => {
+  if (isClickFree && isOnMiddle(e)) startRescue()
+  isClickFree = false
+})
 
 // scan lights up the tiles in turn. Any key presses the lit tile. So does a click on the middle, or anywhere if
 // that is set. A long press counts only once. It ends after so many turns without a press, or by the AbortController
@@ -56,7 +63,9 @@ function scan({anywhere, turns = Infinity}) {
   let last = 0, idle = 0, timer
   const turn = () => {
     if (idle++ === turns) return end.abort()
-    board.next()
+    // A rescue may have begun by accident, so it lights No before Yes.
+    if (isRescuing() && isCareful && !board.hasSelection()) board.last()
+    else board.next()
     timer = setTimeout(turn, settings.scan)
   }
   const press = e => {
