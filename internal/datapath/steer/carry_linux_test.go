@@ -2,6 +2,7 @@ package steer
 
 import (
 	"bytes"
+	"errors"
 	"math/rand/v2"
 	"net/netip"
 	"os"
@@ -35,6 +36,9 @@ type carriedTuples struct{ via, to, from carriedTuple }
 
 // carry adds the tuples and their routes. The client's host also plays the peer.
 func (r *testbed) carry(t *testing.T, a addrs) (c carriedTuples) {
+	if r.rules.cannotRewrite {
+		skip.Missing(t, errors.New("the kernel lets no rule change addresses in this user namespace"))
+	}
 	c.via = carriedTuple{Tuple: Tuple{dpr.TCP, at(a.client, 30001), at(a.own, 80)}}
 	c.to = carriedTuple{Tuple: Tuple{dpr.TCP, at(a.client, 30002), at(a.foreign, 80)}, isDelivered: true}
 	c.from = carriedTuple{Tuple: Tuple{dpr.TCP, at(a.own, 80), at(a.client, 30002)}, isLeaving: true}
