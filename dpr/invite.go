@@ -7,8 +7,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A host that has had no place for a SYN invites its entry host when it has one, so a queue need not keep asking. Asking
-// often enough would cost far more. An invitation takes the way of a refusal, and looks like one. But it has
+// A host that has had no place for a SYN invites its entry host when it has one, so a queue need not keep asking, which
+// would cost far more. An invitation takes the way of a refusal, and looks like one. But it has
 // invitationMark in its urgent pointer, and in place of a client it has the inviting host's own frontend, with the port 0.
 // It is only a hint: it reserves nothing, and may be lost.
 

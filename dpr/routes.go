@@ -19,7 +19,7 @@ import (
 //
 //   - The engine judges a FIN or a reset by the last sequence number that it saw, and one that does not fit causes a
 //     query. So after an upload of more than 64 KB, the entry host learns of the end a second later, or up to 15 s later
-//     if the server closes slowly. The test by that number leaves a blind forger the usual odds.
+//     if the server closes slowly. In return, a blind forger must still guess that number.
 //   - Only a review learns that a carried flow is busy, so the idle time in a list of flows may be up to 15 s too long.
 //   - The switch to the route reorders segments once, and TCP may repeat a few.
 type routeCache struct {

@@ -7,12 +7,8 @@ import (
 
 // A faultResult is the effect of an event on a cluster's connections. Times are in seconds.
 //
-// Long connections are echoes, downloads, uploads, and HTTP requests and upgrades through nginx. All transfer data ten
-// times a second, and every byte is checked. One is hung if it does not resume within the event's length plus 45 s. Each
-// parked connection needs an open file at its server, so heed ulimit -Hn.
-//
-// The UDP server refuses unknown sessions, as a TURN server does. Most sessions fall silent during the event, to test that
-// carom remembers them.
+// A connection is hung if it does not resume within the event's length plus 45 s. Most UDP sessions fall silent during the
+// event, to test that carom remembers them.
 type faultResult struct {
 	Event      string  `json:"event"`
 	Broken     int     `json:"broken"`     // connections that got an error or a wrong byte

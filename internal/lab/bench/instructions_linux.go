@@ -20,7 +20,7 @@ import (
 // A guest of .ci/kernels has one processor, and its clock counts instructions. So the time that a client needs for
 // one thing after another is the work of all hosts together, however busy the real machine is.
 // Client and server are Go programs, whose schedulers change the count of a round trip by some 20,000 instructions.
-// So the differences in that row mean nothing. IPVS's packets take the same paths as carom's by link.
+// So differences in the row of round trips mean nothing. IPVS's packets take the same paths as carom's by link.
 
 const (
 	rowTrip       = "round trip of a byte"

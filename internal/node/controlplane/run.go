@@ -120,7 +120,8 @@ func (r *Run) start(ctx context.Context) *goroutines {
 // stop ends a router. isClosed is false if a part has failed, or the context of Execute is done. carom takes no part in a server's
 // stop, so no step waits for a connection to end. TestOrderOfAStop pins the order of the steps.
 //
-// Closing the servers' listeners and asking their clients to reconnect would break streams and slow requests.
+// It neither closes the servers' listeners nor asks their clients to reconnect, since that would break streams and slow
+// requests.
 func (r *Run) stop(g *goroutines, isClosed bool) error {
 	// 1. Tell the peers which servers end with this program, since the health checks would be too late. This needs the loop
 	// and the transport. The mark comes before the command, since the loop may be waiting for the stuck functions of all
