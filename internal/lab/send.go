@@ -34,7 +34,11 @@ func NewSender() (s Sender, err error) {
 	if s.v4, err = unix.Socket(unix.AF_INET, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW); err != nil {
 		return s, err
 	}
-	if s.v6, err = unix.Socket(unix.AF_INET6, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW); err != nil {
+	s.v6, err = unix.Socket(unix.AF_INET6, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW)
+	if err == unix.EAFNOSUPPORT {
+		return s, nil // IPv4 works all the same, and v6 is -1.
+	}
+	if err != nil {
 		unix.Close(s.v4)
 	}
 	return s, err
@@ -49,4 +53,9 @@ func (s Sender) Send(p []byte) error {
 }
 
 // Close closes the sockets.
-func (s Sender) Close() error { return errors.Join(unix.Close(s.v4), unix.Close(s.v6)) }
+func (s Sender) Close() error {
+	if s.v6 == -1 {
+		return unix.Close(s.v4)
+	}
+	return errors.Join(unix.Close(s.v4), unix.Close(s.v6))
+}
