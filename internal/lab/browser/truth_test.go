@@ -466,13 +466,13 @@ const (
 func (t *tab) pressBySwitch(signal, name string) {
 	t.Helper()
 	t.wait(fmt.Sprintf(tileNamed, quote(name)))
-	value[any](t, `import('/console/inputs.js').then(inputs => {
+	value[any](t, `import('/console/rescue.js').then(rescue => {
 		const key = () => `+signal+`
 		const done = new AbortController()
 		window.isPressed = false
 		addEventListener('click', e => { if (e.target.matches('button')) { done.abort(); window.isPressed = true } }, {capture: true, signal: done.signal})
 		addEventListener('focusin', e => e.target.matches('button') && e.target.firstChild.textContent === `+quote(name)+` && setTimeout(key), {signal: done.signal})
-		const timer = setInterval(() => inputs.isRescuing() || key(), 50)
+		const timer = setInterval(() => rescue.isRescuing() || key(), 50)
 		done.signal.onabort = () => clearInterval(timer)
 		return null
 	})`)
@@ -502,12 +502,12 @@ func testConsoleWayBack(t *testing.T, b *browser) {
 	for _, name := range []string{"My way", "Input", "Camera, by steps"} {
 		chooser.pressBySwitch(oneClick, name)
 	}
-	require.False(t, value[bool](chooser, "import('/console/inputs.js').then(inputs => inputs.isRescuing())"))
+	require.False(t, value[bool](chooser, "import('/console/rescue.js').then(rescue => rescue.isRescuing())"))
 
 	// A mouse that has clicked on the middle still presses the tile that it points at.
 	tab := b.console(t, "hands", "{scan: 3600000}")
 	tab.do(chromedp.MouseClickXY(400, 250))
-	require.True(t, value[bool](tab, "import('/console/inputs.js').then(inputs => inputs.isRescuing())"))
+	require.True(t, value[bool](tab, "import('/console/rescue.js').then(rescue => rescue.isRescuing())"))
 	tab.do(chromedp.MouseClickXY(700, 400))
 	tab.awaitTitle("My way")
 }

@@ -1,7 +1,8 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
 import {again, home, open, replace} from './screens.js'
-import {isRescuing, listen} from './inputs.js'
+import {listen} from './inputs.js'
+import {isRescuing} from './rescue.js'
 import {practise} from './practice.js'
 import {confirmation} from './sequence.js'
 import {isCamera, resetSettings, saveSettings, settings, usesCamera} from './settings.js'

@@ -1,7 +1,7 @@
 // The camera follows a point on the face. Its pictures never leave the browser.
 import * as board from './board.js'
 import {Pointer, Steps} from './head.js'
-import {isRescuing} from './inputs.js'
+import {isRescuing} from './rescue.js'
 import {key} from '../api.js'
 import {make} from '../dom.js'
 import {settings} from './settings.js'

@@ -1,23 +1,20 @@
 // Touch, mouse and keyboard always work. One other input can be active at the same time.
 import * as board from './board.js'
 import {follow} from './camera.js'
+import {endRescue, isRescuing, noteRescue} from './rescue.js'
 import {back, isCareful} from './screens.js'
 import {settings, usesCamera} from './settings.js'
 
 const arrows = {ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1]}
 let stop = () => {}
-let rescue // the AbortController of the last rescue
 
 // A rescue ends by itself after each of at most 14 tiles was lit twice, since a head cannot end it.
 const rescueTurns = 28
 
-// isRescuing says that a key or a click works the console in place of the chosen input.
-export const isRescuing = () => rescue?.signal.aborted === false
-
 // listen starts the input in the settings, and stops the last one.
 export function listen() {
   stop()
-  rescue?.abort()
+  endRescue()
   if (usesCamera()) stop = follow()
   else if (settings.input === 'hands') stop = () => {}
   else {
@@ -33,7 +30,7 @@ const isOnMiddle = e => !!e.target.closest('#middle') && !e.target.closest('a')
 // startRescue lights up the tiles in turn. It leaves a question first, or else two stray keys would say yes.
 function startRescue() {
   if (isCareful) back()
-  rescue = scan({turns: rescueTurns})
+  noteRescue(scan({turns: rescueTurns}))
 }
 
 // Somebody with only one switch may have chosen an input that they cannot use. So a key that would do nothing starts a
@@ -41,13 +38,13 @@ function startRescue() {
 addEventListener('keydown', e => {
   if (arrows[e.key]) { board.move(...arrows[e.key]); e.preventDefault() }
   if (e.key === 'Escape') back()
-  if (arrows[e.key] || e.key === 'Tab') rescue?.abort()
+  if (arrows[e.key] || e.key === 'Tab') endRescue()
   const pressesTile = ['Enter', ' '].includes(e.key) && board.hasSelection()
   if (isPlain(e) && !pressesTile && !e.repeat) startRescue()
 })
 let isClickFree = false // no scan has taken this click's pointerdown for a press
 addEventListener('pointerdown', () => {
-  rescue?.abort()
+  endRescue()
   isClickFree = true
 })
 addEventListener('click', e => {
