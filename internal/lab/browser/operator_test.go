@@ -12,12 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// hurry makes the pages that the tab loads from now on poll more often. A request still has its whole time.
+// hurry makes the pages that the tab loads from now on poll more often. A request still has its whole time, and so
+// has a renewal before its screen counts as old.
 func (t *tab) hurry() {
 	t.Helper()
 	_, err := chromedp.Call(t.ctx, page.AddScriptToEvaluateOnNewDocument, page.AddScriptToEvaluateOnNewDocumentParams{Source: `{
 		const usual = setTimeout
-		window.setTimeout = (f, ms, ...rest) => usual(f, ms >= 2000 ? ms / 4 : ms, ...rest)
+		window.setTimeout = (f, ms, ...rest) => usual(f, ms >= 2000 && ms <= 5000 ? ms / 4 : ms, ...rest)
 	}`})
 	require.NoError(t, err)
 }
@@ -42,6 +43,12 @@ func (t *tab) awaitRedraw() {
 	t.Helper()
 	polls := t.countPolls()
 	require.Eventually(t, func() bool { return t.countPolls() >= polls+2 }, patience, 20*time.Millisecond)
+}
+
+// outwaitPolls waits for two of the page's periods, by its own timers.
+func (t *tab) outwaitPolls() {
+	t.Helper()
+	value[any](t, "new Promise(done => setTimeout(done, 5000)).then(() => null)")
 }
 
 // awaitText waits until an element shows a text.

@@ -20,7 +20,7 @@ import (
 func testStoppedCluster(t *testing.T, b *browser) {
 	tab := b.dashboard(t)
 	tab.askToDrain("h3")
-	tab.override("/api/", hangUp)
+	tab.override("/api/cluster", hangUp) // a change would still arrive
 	tab.awaitText("#notices", "These figures are old")
 	tab.awaitText("#headline", "does not respond")
 	require.NotEqual(t, "now", tab.text("#moment"))
@@ -28,7 +28,7 @@ func testStoppedCluster(t *testing.T, b *browser) {
 	value[any](tab, "document.querySelector('#sure .strong').click(); null")
 	tab.click("Cancel")
 
-	tab.override("/api/", nil)
+	tab.override("/api/cluster", nil)
 	tab.awaitText("#moment", "now")
 	tab.wait("!document.querySelector('#notices').innerText")
 	require.Empty(t, tab.requestedChanges())
@@ -42,6 +42,7 @@ func testHangingRequest(t *testing.T, b *browser) {
 	tab.override("/api/", hang)
 	polls := tab.countPolls()
 	tab.wait("(now => Date.now = () => now + 60000)(Date.now()) && document.querySelector('#notices').innerText.includes('are old')")
+	tab.outwaitPolls()
 	require.LessOrEqual(t, tab.countPolls(), polls+2, "requests do not pile up")
 
 	tab.wait("window.waiting?.abort(), window.waiting = null, document.querySelector('#headline').innerText.includes('does not respond')")
@@ -74,6 +75,7 @@ func testFailingHistory(t *testing.T, b *browser) {
 	tab.awaitText("#notices", "it is broken")
 	tab.askToDrain("h2")
 	tab.click("Drain h2")
+	tab.awaitText("#headline", "2 of 4 hosts up")
 	tab.override("/api/history", nil)
 	tab.wait("!document.querySelector('#notices').innerText")
 }
@@ -104,12 +106,12 @@ func testRestartedRouter(t *testing.T, b *browser) {
 	tab.askToDrain("h3")
 	tab.override("/api/", hangUp)
 	tab.awaitText("#headline", "does not respond")
-	tab.override("/api/", otherSecret)
+	value[any](tab, "sessionStorage.setItem('key', 'that-of-the-former-router'); null")
+	tab.override("/api/", nil)
 	tab.awaitText("#headline", "carom page")
 	require.False(t, value[bool](tab, "document.querySelector('#sure').open"))
 
 	tab.override("/api/history", tab.respond(object{"step_seconds": 2, "start": time.Now(), "hosts": object{}}))
-	tab.override("/api/", nil)
 	value[any](tab, "location.hash = 'key="+secret+"'; null")
 	tab.wait("!location.hash && " + dashboardReady)
 	tab.awaitText("#headline", "4 hosts up")
@@ -121,13 +123,13 @@ func testWrongSecret(t *testing.T, b *browser) {
 	tab.override("/api/hosts/", otherSecret)
 	tab.askToDrain("h3")
 	tab.click("Drain h3")
-	tab.awaitText("body", "carom page")
+	tab.awaitText("#notices", "carom page")
 	tab.awaitRedraw()
-	require.Contains(t, tab.text("body"), "carom page")
+	require.Contains(t, tab.text("#notices"), "carom page")
 
 	tab.override("/api/", otherSecret)
 	tab.awaitText("#headline", "carom page")
-	tab.override("/api/", hangUp)
+	tab.override("/api/", refuse(http.StatusInternalServerError, "it is broken"))
 	tab.awaitRedraw()
 	require.Contains(t, tab.text("#headline"), "carom page")
 }
@@ -144,6 +146,11 @@ func testFailedDrain(t *testing.T, b *browser) {
 	tab.awaitRedraw()
 	require.Contains(t, tab.text("body"), why)
 	require.True(t, value[bool](tab, "scrollTo(0, 600), document.querySelector('#notices').getBoundingClientRect().top >= 0"))
+	require.True(t, value[bool](tab, `(button => {
+		scrollTo(0, document.body.scrollHeight)
+		button.scrollIntoView()
+		return button.getBoundingClientRect().top >= document.querySelector('#notices').getBoundingClientRect().bottom - 1
+	})(document.querySelector('#rows .name'))`), "the error covers what the browser scrolls to")
 	tab.click("Dismiss")
 	require.NotContains(t, tab.text("body"), why)
 }
@@ -177,6 +184,9 @@ func testServedBar(t *testing.T, b *browser) {
 	tab.override("/api/history", tab.respond(past))
 	tab.loadDashboard()
 	require.Equal(t, "0", tab.text("#rows .served b"))
+	const shares = "[...document.querySelectorAll('#rows .served')].map(e => +e.style.getPropertyValue('--share'))"
+	require.Zero(t, value[[]float64](tab, shares)[0])
+	require.Positive(t, value[[]float64](tab, shares)[1])
 	require.Equal(t, "in the last 10 s", tab.text("#since"))
 }
 
@@ -251,6 +261,9 @@ func testLastHost(t *testing.T, b *browser) {
 	}
 	require.Contains(t, tab.text("#text"), warning)
 	require.Empty(t, value[[]string](tab, clipped))
+	tab.pressTile("Go on")
+	tab.pressTile("Yes, drain h1")
+	tab.awaitText("#text", "h1 was drained")
 }
 
 // A dead host's figures are marked as its last ones, and it cannot be drained.
@@ -394,9 +407,41 @@ func testConsoleGrowsOld(t *testing.T, b *browser) {
 	tab.override("/api/hosts/", refuse(http.StatusBadGateway, "it is broken"))
 	tab.pressTile("Drain")
 	tab.pressTile("Yes, drain h3")
-	value[any](tab, "new Promise(done => setTimeout(done, 5000)).then(() => null)") // by the page's timers, so after any renewal's
+	tab.outwaitPolls()
 	require.Contains(t, tab.text("#text"), "it is broken")
 	require.NotContains(t, tab.text("body"), "are old")
+}
+
+// A hidden tab asks nothing, so its figures are old when the user returns, until the next renewal.
+func testConsoleIsHidden(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.hurry()
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands#key=" + secret))
+	tab.pressTile("Hosts")
+	tab.pressTile("h3")
+	value[any](tab, "Object.defineProperty(document, 'hidden', {value: true, configurable: true}); null")
+	tab.awaitText("body", "These figures are old")
+	require.NotContains(t, tab.tileNames(), "Drain")
+	value[any](tab, "delete document.hidden; null")
+	tab.wait(fmt.Sprintf(tileNamed, "'Drain'") + " && !document.body.innerText.includes('are old')")
+}
+
+// A drain that has succeeded is reported as such, even if the request after it fails.
+func testConsoleFailsAfterDrain(t *testing.T, b *browser) {
+	tab := b.open(t, 800, 500)
+	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands#key=" + secret))
+	for _, name := range []string{"Hosts", "h3", "Drain"} {
+		tab.pressTile(name)
+	}
+	tab.override("/api/cluster", hangUp)
+	tab.pressTile("Yes, drain h3")
+	tab.awaitText("#text", "does not respond")
+	require.Equal(t, "h3 was drained", tab.text("h1"))
+
+	tab.override("/api/cluster", nil)
+	tab.pressTile("Refresh")
+	tab.awaitTitle("3 of 4 hosts up")
+	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 
 // A screen's own exit is on its first page only. The others lead back.
@@ -522,6 +567,7 @@ func testPracticeForHands(t *testing.T, b *browser) {
 	for _, name := range []string{"My way", "Try it", "Here", "Here", "Here", "Here", "Here"} {
 		tab.pressTile(name)
 	}
+	tab.awaitTitle("Five of five")
 	require.NotContains(t, tab.text("#text"), "speed")
 }
 
@@ -530,7 +576,8 @@ func testConsoleWaits(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
 	tab.override("/api/events", hang)
 	value[any](tab, "window.waiting = new AbortController(); AbortSignal.timeout = () => waiting.signal; "+fmt.Sprintf(tileNamed, "'Events'")+".click(); null")
-	tab.awaitText("body", "Waiting for the router")
+	tab.awaitText("#waiting", "Waiting for the router")
+	tab.wait("document.querySelector('#waiting').checkVisibility({opacityProperty: true})")
 	value[any](tab, "waiting.abort(); AbortSignal.timeout = () => undefined; null")
 	tab.awaitText("#text", "does not respond")
 	tab.pressTile("Back")

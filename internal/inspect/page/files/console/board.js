@@ -17,7 +17,7 @@ export let selectedAt = 0 // when the current tile was selected
 //
 //   - {text, items, careful} has a short text in the middle, and a tile for each item. If it is careful, its item is
 //     away from the tile that led here.
-//   - {paragraphs} is wide: these elements fill all rows but the last.
+//   - {paragraphs, items, careful} is wide: these elements fill all rows but the last, which has room for one item.
 //   - {text, marked, unmarked} has one marked tile at a random place, and unmarked tiles everywhere else. The place of
 //     the tile that led here stays empty, and there is no tile that leads back.
 //
@@ -99,11 +99,11 @@ function pageItems(screen, places) {
 }
 
 // pageParagraphs removes the paragraphs that do not fit, since a head cannot scroll. It returns the item that leads to
-// them, if there are any.
+// them, or the screen's own if all fit.
 function pageParagraphs(screen) {
   const {bottom} = text.getBoundingClientRect(), all = [...text.children]
   const here = all.findIndex((p, i) => i > 0 && p.getBoundingClientRect().bottom > bottom)
-  if (here < 0) return []
+  if (here < 0) return screen.items ?? []
   for (const p of all.slice(here)) p.remove()
   return [more(screen, here)]
 }
