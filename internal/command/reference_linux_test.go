@@ -154,6 +154,7 @@ func (p *jsonPage) writeKeys(object reflect.Type) {
 			} else {
 				above = comment
 			}
+			require.NotEmpty(p.t, comment, "%v.%s needs a comment, which becomes the key's meaning", object, f.Name)
 			fmt.Fprintf(p, "| `%s` | %s | %s |\n", key, typ, wordComment(object, comment))
 		}
 	}

@@ -22,14 +22,20 @@ const metricsIntro = `# Metrics
 
 Each router serves these at ` + "`/metrics`" + `, beside the usual metrics of Go and of the process.
 [MONITORING.md](MONITORING.md#alerts) says how to collect them.
+Some labels have further values, which depend on the datapath or appear with their first event.
+[TROUBLESHOOTING.md](TROUBLESHOOTING.md) has the reasons why a host is excluded.
 
 | name | type | labels | meaning |
 | --- | --- | --- | --- |
 `
 
+// wordLabels are the labels whose values are carom's own words. The others have the names of services, hosts and the like.
+var wordLabels = []string{"kind", "outcome", "reason", "result", "state", "table", "verdict"}
+
 func TestMetricsPage(t *testing.T) {
 	// A description has no type, so that is taken from the samples. Only hosts that probe have samples of these.
 	types := map[string]string{"carom_peer_path_ok": "gauge", "carom_peer_round_trip_seconds": "gauge"}
+	values := make(map[string][]string) // by metric and label
 	descs := make(chan *prometheus.Desc, 1000)
 	withNode(t, func(s *testNode) {
 		s.redirect(s.from(client4))
@@ -39,6 +45,12 @@ func TestMetricsPage(t *testing.T) {
 		require.NoError(t, err)
 		for _, f := range families {
 			types[f.GetName()] = strings.ToLower(f.GetType().String())
+			for _, m := range f.GetMetric() {
+				for _, l := range m.GetLabel() {
+					key := f.GetName() + " " + l.GetName()
+					values[key] = append(values[key], l.GetValue())
+				}
+			}
 		}
 		s.registry.Describe(descs)
 	})
@@ -53,7 +65,15 @@ func TestMetricsPage(t *testing.T) {
 			help, err := strconv.Unquote(m[2])
 			require.NoError(t, err)
 			require.Contains(t, types, name, "let this test cause a sample")
-			rows = append(rows, fmt.Sprintf("| `%s` | %s | %s | %s |\n", name, types[name], strings.ReplaceAll(m[3], ",", ", "), help))
+			labels := strings.Split(m[3], ",")
+			for i, l := range labels {
+				if slices.Contains(wordLabels, l) && name != "carom_host_excluded" {
+					seen := slices.Compact(slices.Sorted(slices.Values(values[name+" "+l])))
+					require.NotEmpty(t, seen, "let this test cause a sample of %s", name)
+					labels[i] += " (`" + strings.Join(seen, "`, `") + "`)"
+				}
+			}
+			rows = append(rows, fmt.Sprintf("| `%s` | %s | %s | %s |\n", name, types[name], strings.Join(labels, ", "), help))
 		}
 	}
 	slices.Sort(rows)

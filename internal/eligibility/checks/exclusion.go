@@ -16,7 +16,7 @@ type Exclusion struct {
 	// Service is the service's name, and Host the ID of this host or a peer.
 	Service string `json:"service"`
 	Host    string `json:"host"`
-	// Frontend is valid if only the connections to that frontend are affected.
+	// Frontend is set if only the connections to that frontend are affected.
 	Frontend netip.Addr `json:"frontend,omitzero"`
 	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/TROUBLESHOOTING.md lists them.
 	Reason string `json:"reason"`
