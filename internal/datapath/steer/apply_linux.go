@@ -139,7 +139,9 @@ func (d *Device) writeTables(recreate bool) error {
 		if states[i], err = f.inspectTable(d.nft); err != nil {
 			return wrapNftError(err)
 		}
-		lost = lost || d.ruleCounts[i] > 0 && states[i] != stamped
+		if wasWritten := d.ruleCounts[i] > 0; wasWritten && states[i] != stamped {
+			lost = true
+		}
 	}
 	d.rules.lacksFlows = d.rules.lacksFlows || lost
 	for i, f := range families {

@@ -133,13 +133,8 @@ func (f *family) storeRoute(offset uint32) nft.Match {
 
 // forbidsRewriting reports whether the kernel refuses rules that change addresses, as recent ones do in a user namespace.
 func (d *Device) forbidsRewriting() bool {
-	var x nft.Transaction
-	t := ipv4.table(&x, tableName+"_trial")
-	t.Create()
-	t.AddChain("rewrite")
-	address := &expr.Immediate{Register: routeRegister, Data: make([]byte, t.addrLen)}
-	t.AddRule("rewrite", nft.Match{address}, t.storeRoute(t.src))
-	return errors.Is(x.DryRun(d.nft), unix.EPERM)
+	address := &expr.Immediate{Register: routeRegister, Data: make([]byte, ipv4.addrLen)}
+	return errors.Is(d.dryRunRule(nft.Match{address}, ipv4.storeRoute(ipv4.src)), unix.EPERM)
 }
 
 // sendVia sends a copy to the neighbour of its route. The copy passes the firewall before the original goes on.

@@ -16,14 +16,7 @@ import (
 var hasRouterSocket = nft.Is(nft.Match{&expr.Socket{Key: expr.SocketKeyMark, Register: nft.Register}}, native.AppendUint32(nil, Mark)...)
 
 // canSeeSockets reports whether the kernel has the module nft_socket.
-func (d *Device) canSeeSockets() bool {
-	var x nft.Transaction
-	t := ipv4.table(&x, tableName+"_trial")
-	t.Create()
-	t.AddChain("sockets")
-	t.AddRule("sockets", hasRouterSocket, nft.Accept)
-	return x.DryRun(d.nft) == nil
-}
+func (d *Device) canSeeSockets() bool { return d.dryRunRule(hasRouterSocket, nft.Accept) == nil }
 
 // writeTunnelPort adds the rules for the tunnel's port. They must precede the other rules of the base chains.
 func (r *ruleset) writeTunnelPort(t *table) {

@@ -126,7 +126,8 @@ func (r *Rules) Arrive(b []byte) Verdict {
 		}
 	case p.isBareReset() && isForService:
 		// A tc filter takes it from the rules. The router gives it back, or else the rules deliver a spare copy.
-		if r.isClaimed(p.reverse) || r.isClaimed(p.tuple) && r.isFilled(fresh) {
+		routerReadsFlow := r.isClaimed(p.tuple) && r.isFilled(fresh)
+		if routerReadsFlow || r.isClaimed(p.reverse) {
 			return Captured
 		}
 		return Copied
@@ -150,7 +151,8 @@ func (r *Rules) arriveAtOwn(p *packet) Verdict {
 	service, isForService := r.findService(p.tuple.Proto, p.tuple.Dst)
 	collides := r.isClaimed(p.reverse) // Its replies would be taken for those of a translated flow.
 	isUDP := p.tuple.Proto == dpr.UDP
-	isNew := p.isSYN() || isUDP && !r.has(served, p.tuple)
+	isNewUDP := isUDP && !r.has(served, p.tuple)
+	isNew := p.isSYN() || isNewUDP
 	failsOpen := r.isFilled(failOpen) && !service.NeedsRouter
 
 	switch {
@@ -164,7 +166,8 @@ func (r *Rules) arriveAtOwn(p *packet) Verdict {
 		return r.capture()
 	case !r.isFilled(fresh):
 		waits := isNew && service.NeedsRouter && r.isFilled(awaited)
-		if waits || collides && r.isFilled(alive) {
+		stillCollides := collides && r.isFilled(alive)
+		if waits || stillCollides {
 			return Dropped
 		}
 	case p.isResetWithACK():
