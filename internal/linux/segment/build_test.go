@@ -12,16 +12,16 @@ import (
 // spec describes a packet. Its bytes are the reference for Splitter's results.
 type spec struct {
 	dprtest.Options
-	is6, udp bool
-	port     uint16 // the source's
-	flow     uint16 // IPv6's flow label
-	rsvd     byte   // the bits beside TCP's header length
+	is6, udp         bool
+	srcPort, dstPort uint16
+	flow             uint32 // IPv6's flow label
+	rsvd             byte   // the bits beside TCP's header length
 }
 
 var timestamps = []byte{1, 1, 8, 10, 0, 0, 1, 2, 0, 0, 3, 4}
 
 func tcp4(payload int) spec {
-	return spec{port: 0xc001, Options: dprtest.Options{
+	return spec{srcPort: 0xc001, dstPort: 80, Options: dprtest.Options{
 		TOS: 2, TTL: 63, ID: 0xfffe, DF: true, Seq: 0xfffffff0, Ack: 77,
 		Flags: dprtest.ACK, Window: 501, TCPOptions: timestamps, Payload: pattern(payload),
 	}}
@@ -29,12 +29,12 @@ func tcp4(payload int) spec {
 
 func tcp6(payload int) spec {
 	s := tcp4(payload)
-	s.is6, s.flow = true, 0x2345
+	s.is6, s.flow = true, 0x12345
 	return s
 }
 
 func udp4(payload int) spec {
-	return spec{udp: true, port: 0xc001, Options: dprtest.Options{TTL: 63, ID: 9, Payload: pattern(payload)}}
+	return spec{udp: true, srcPort: 0xc001, dstPort: 80, Options: dprtest.Options{TTL: 63, ID: 9, Payload: pattern(payload)}}
 }
 
 func udp6(payload int) spec {
@@ -75,9 +75,9 @@ func (s spec) bytes(partial bool) []byte {
 	if partial {
 		s.Checksum = dprtest.ChecksumPartial
 	}
-	b := build(netip.AddrPortFrom(src, s.port), netip.AddrPortFrom(dst, 80), s.Options)
+	b := build(netip.AddrPortFrom(src, s.srcPort), netip.AddrPortFrom(dst, s.dstPort), s.Options)
 	if s.is6 {
-		binary.BigEndian.PutUint16(b[2:], s.flow)
+		binary.BigEndian.PutUint32(b, binary.BigEndian.Uint32(b)|s.flow)
 	}
 	if s.rsvd != 0 {
 		b[s.ipLen()+12] |= s.rsvd

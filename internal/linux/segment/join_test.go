@@ -43,7 +43,8 @@ func TestJoinStopsAtTheLongestPacket(t *testing.T) {
 func TestJoinRefuses(t *testing.T) {
 	for name, change := range map[string]func(*spec){
 		"nothing": func(*spec) {}, "TOS": func(s *spec) { s.TOS++ }, "TTL": func(s *spec) { s.TTL++ },
-		"ID or label": func(s *spec) { s.ID++; s.flow++ }, "ports": func(s *spec) { s.port++ }, "gap": func(s *spec) { s.Seq++ },
+		"ID or label": func(s *spec) { s.ID++; s.flow++ }, "gap": func(s *spec) { s.Seq++ },
+		"source port": func(s *spec) { s.srcPort++ }, "destination port": func(s *spec) { s.dstPort++ },
 		"acknowledgement": func(s *spec) { s.Ack++ }, "window": func(s *spec) { s.Window++ }, "FIN": func(s *spec) { s.Flags |= dprtest.FIN },
 		"CWR": func(s *spec) { s.Flags |= dprtest.CWR }, "no options": func(s *spec) { s.TCPOptions = nil },
 		"timestamp": func(s *spec) { s.TCPOptions = append(slices.Clone(timestamps[:11]), 9) },
