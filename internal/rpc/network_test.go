@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
@@ -101,7 +102,7 @@ func run(t *testing.T, cfg Config) (c *Channel, stop func()) {
 	go func() { done <- c.Run(ctx) }()
 	stop = sync.OnceFunc(func() {
 		cancel()
-		require.NoError(t, <-done)
+		assert.NoError(t, <-done) // OnceFunc would turn require's Goexit into a panic
 		c.Close()
 	})
 	t.Cleanup(stop)

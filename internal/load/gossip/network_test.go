@@ -17,6 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/bubble"
@@ -193,10 +194,15 @@ func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 	}
 	s.stop = sync.OnceFunc(func() {
 		cancel()
-		require.NoError(t, <-done)
+		assert.NoError(t, <-done) // OnceFunc would turn require's Goexit into a panic
 	})
 	n.hosts = append(n.hosts, s)
-	t.Cleanup(func() { stopAll(n.hosts...) })
+	t.Cleanup(func() { // The first of these to run stops all hosts together.
+		if len(n.hosts) > 0 {
+			stopAll(n.hosts...)
+			n.hosts = nil
+		}
+	})
 	return s
 }
 

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
@@ -102,7 +103,7 @@ func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig))
 	go func() { done <- broadcaster.Run(ctx) }()
 	stop := sync.OnceFunc(func() {
 		cancel()
-		require.NoError(t, <-done)
+		assert.NoError(t, <-done) // OnceFunc would turn require's Goexit into a panic
 	})
 	t.Cleanup(stop)
 	return &testHost{table, broadcaster, conns, stop}
