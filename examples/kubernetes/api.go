@@ -60,7 +60,8 @@ type client struct {
 	daemonSets, pods, nodes, services, endpoints cache.Store
 }
 
-// connectInCluster returns a client with the pod's service account.
+// connectInCluster returns a client with the pod's service account. A node's kubelet gets tokens for that account for
+// as long as a pod of carom is bound to the node, so whoever controls the node can read even a new key from the Secret.
 func connectInCluster() (api, error) {
 	config, err := rest.InClusterConfig()
 	if err != nil {

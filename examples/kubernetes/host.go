@@ -17,7 +17,8 @@ import (
 type host interface {
 	// listens reports whether a socket of the node itself gets what is sent there.
 	listens(dpr.Proto, netip.AddrPort) (bool, error)
-	// usesIPVS reports whether kube-proxy runs in that mode.
+	// usesIPVS reports whether kube-proxy runs in that mode. Such a node takes each address in a Service's status for
+	// its own, so a listed node can no longer reach it.
 	usesIPVS() bool
 	// remove removes what a stopped router has left.
 	remove(node.Config) error

@@ -11,7 +11,8 @@ import (
 
 // This needs no flowtable, which many kernels lack. TestGuestFlowtable has one.
 func TestOnlyNATOfAServiceCounts(t *testing.T) {
-	skip.Without(t, "nft") // the test starts processes, so it must not run beside others
+	// This test starts processes, so it is not parallel.
+	skip.Without(t, "nft")
 	r := newHosts(t)
 	state := defaultState()
 	withWide := state.Services

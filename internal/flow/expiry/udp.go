@@ -70,7 +70,7 @@ func (t UDPTimeouts) Review(f UDPFacts) (_ Action, changesIn time.Duration) {
 // listening, and the entry host sees no replies. So the flow stays until its serving host reports it gone, or has left
 // several queries in a row unanswered. round is the time since the last review.
 //
-// An entry host that is short of room forgets its flows without a query, and so does one whose peer's release lacks it.
+// A flow is forgotten without this review if its entry host is short of room, or if its peer's release knows no such query.
 func (t UDPTimeouts) ReviewTimedOut(f UDPFacts, round time.Duration, server *Peer, now time.Duration) Action {
 	const queries = 3
 	patience := max(queries*t.New, unresponsiveAfter)

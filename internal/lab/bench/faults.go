@@ -34,8 +34,8 @@ type faultResult struct {
 }
 
 // meetsTarget reports whether the fault meets its target: no connection breaks or hangs, no UDP session is
-// lost, and if a host or an address is gone for good, the recovery is quick. carom aims at resets within 30 s. A
-// temporary fault meets its target despite long pauses or failed new connections.
+// lost, and if a host or an address is gone for good, the recovery is quick. carom aims at resets within 30 s, and
+// the check allows ten more. A temporary fault meets its target despite long pauses or failed new connections.
 func (f *faultResult) meetsTarget(permanent bool) bool {
 	if f.Broken+f.Hung+f.UDPLost > 0 {
 		return false

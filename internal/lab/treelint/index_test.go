@@ -25,7 +25,7 @@ type index struct {
 	foreign     map[string]bool          // the names under which packages of other modules are imported
 	identifiers map[string]bool          // of all Go code
 	words       map[string]bool          // in Go's strings, and in all files but Go and Markdown
-	rows        map[string]bool          // the strings in the field suite that may name a row or another subtest
+	rows        map[string]bool          // the strings in package endtoend that may name a row or another subtest
 	texts       []text
 }
 

@@ -73,7 +73,7 @@ var referenceKinds = []referenceKind{
 		pattern:    regexp.MustCompile(`(?:^|[^\w/.*<-])((?:[\w-]+/)*[a-zA-Z][\w-]*\.(?:go|c|h|md))\b`),
 		resolves:   (*index).resolvesPath,
 	},
-	{ // a test, perhaps with a row of the field suite; in a script, go test would silently run none
+	{ // a test, perhaps with a row of package endtoend; in a script, go test would silently run none
 		pattern:  regexp.MustCompile(`\b((?:Test|Fuzz|Benchmark)[A-Z]\w+(?:/[a-z][\w-]+)?)`),
 		resolves: (*index).resolvesTest,
 	},

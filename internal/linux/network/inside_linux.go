@@ -17,7 +17,7 @@ import (
 // maxListedRoutes is how many routes of each family Inside reads. A host may have a million.
 const maxListedRoutes = 8192
 
-// Inside implements Stack. While Watch runs, it asks the kernel only after a change.
+// Inside implements Addrs. While Watch runs, it asks the kernel only after a change.
 func (h *Host) Inside() []netip.Prefix {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// ReversePathWarning implements Stack. The router delivers all clients of a virtual address on one interface; see
+// ReversePathWarning implements Interfaces. The router delivers all clients of a virtual address on one interface; see
 // View.Ingress. A strict filter there drops the clients whose route leads to another interface.
 // In user space, that concerns even clients that are not redirected, and they hang. With BPF, redirected TCP clients wait
 // a second, their UDP fails, and healthy peers are ejected.

@@ -31,8 +31,7 @@ func sortRanges(ranges [][2]uint16) [][2]uint16 {
 // appendPorts appends the services' Ports, if any are known. While b would get longer than maxLen, the service with the
 // most ranges goes without them, so that one long list does not cost the other services theirs.
 //
-// Limit: a report has room for about 300 separate ports in one service, or for 3 in each of 32 services with two
-// addresses. A range counts as two ports.
+// A node has at most 32 ports or ranges in all, so only its addresses and names can leave too little room.
 func (r *Report) appendPorts(b []byte, maxLen int) []byte {
 	lists := make([][][2]uint16, len(r.Services))
 	for i := range r.Services {

@@ -165,7 +165,7 @@ func TestStatusHasTheWarningsAboutLRO(t *testing.T) {
 }
 
 // A round may notice before the packet loop that the TUN is gone. Execute gives that reason, and nothing is tried again.
-func TestRoundLeavesAClosedDeviceToRun(t *testing.T) {
+func TestRoundLeavesAClosedDeviceToExecute(t *testing.T) {
 	for failure, isLogged := range map[error]bool{os.ErrClosed: false, os.ErrPermission: true} {
 		withPeer(t, func(t *testing.T, n *ManualRun, s *stub) {
 			s.err = failure
@@ -178,7 +178,7 @@ func TestRoundLeavesAClosedDeviceToRun(t *testing.T) {
 	}
 }
 
-func TestDrainBeforeRun(t *testing.T) {
+func TestDrainBeforeExecute(t *testing.T) {
 	n := new(stub).node(t)
 	n.drain(status.Drains{Drain: status.Drain{NoRedirects: true}})
 	require.Equal(t, reports.Joining, n.Status().State)

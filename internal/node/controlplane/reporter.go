@@ -145,7 +145,8 @@ func (r *reporter) report(st *loopState) error {
 	return r.table.SetSelf(self)
 }
 
-// whyNoTakeover returns the reason why this host begins no takeover, or "".
+// whyNoTakeover returns the reason why this host begins no takeover, or "". Reports say only whether there is one, so
+// that the peers stop counting on this host. "carom status" asks each host for its reason.
 func (r *reporter) whyNoTakeover(st *loopState) status.NoTakeover {
 	switch {
 	case st.privilegeLoss.StopsTakeovers:

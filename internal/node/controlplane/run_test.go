@@ -65,7 +65,7 @@ type heartbeatCounter struct {
 func (k *heartbeatCounter) Heartbeat()   { k.beats.Add(1) }
 func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
-func TestHowRunEnds(t *testing.T) {
+func TestHowARunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "at once"} {
 		withPeer(t, func(t *testing.T, n *ManualRun, _ *stub) {
 			q, k, h, ended := &slowDevice{NullDevice: datapathtest.NewNullDevice()}, new(heartbeatCounter), &n.parts, false

@@ -14,7 +14,7 @@ import (
 // ErrStuck means that a call has not returned in time, or that an earlier one still has not.
 var ErrStuck = errors.New("the call does not return")
 
-// A Deadline bounds the calls of one function, and makes one at a time. The zero Deadline is ready.
+// A Deadline remembers that a function is still in a call, which may have outlasted its limit. The zero Deadline is ready.
 type Deadline struct {
 	isBusy atomic.Bool
 }
