@@ -43,6 +43,7 @@ func testHangingRequest(t *testing.T, b *browser) {
 	polls := tab.countPolls()
 	tab.wait("(now => Date.now = () => now + 60000)(Date.now()) && document.querySelector('#notices').innerText.includes('are old')")
 	tab.outwaitPolls()
+	tab.outwaitPolls()
 	require.LessOrEqual(t, tab.countPolls(), polls+2, "requests do not pile up")
 
 	tab.wait("window.waiting?.abort(), window.waiting = null, document.querySelector('#headline').innerText.includes('does not respond')")
@@ -483,6 +484,21 @@ func testStrayClicks(t *testing.T, b *browser) {
 	tab.pressBySwitch(oneClick, "Drain")
 	tab.wait("!!window.firstLit")
 	require.Equal(t, "No", value[string](tab, "window.firstLit"))
+}
+
+// A double click on "Drain" leaves the warning on the screen, although its second half lands on the middle.
+func testDoubleClick(t *testing.T, b *browser) {
+	tab := b.console(t, "hands", "{}")
+	tab.excludePeers("no-counterpart", "2001:db8::1")
+	tab.pressTile("Hosts")
+	tab.pressTile("h1")
+	at := value[[]float64](tab, "(r => [r.x + r.width / 2, r.y + r.height / 2])("+fmt.Sprintf(tileNamed, "'Drain'")+".getBoundingClientRect())")
+	tab.do(chromedp.MouseClickXY(at[0], at[1]))
+	tab.awaitText("#text", "No other host")
+	require.True(t, value[bool](tab, fmt.Sprintf("!!document.elementFromPoint(%f, %f).closest('#middle')", at[0], at[1])))
+	tab.do(chromedp.MouseClickXY(at[0], at[1], chromedp.ClickCount(2)))
+	require.False(t, value[bool](tab, "import('/console/rescue.js').then(r => r.isRescuing())"))
+	require.Contains(t, tab.text("#text"), "No other host")
 }
 
 // While the tiles light up in turn, a working camera leaves them alone.

@@ -48,7 +48,8 @@ addEventListener('pointerdown', () => {
   isClickFree = true
 })
 addEventListener('click', e => {
-  if (isClickFree && isOnMiddle(e)) startRescue()
+  const isSingle = e.detail < 2 // after a click on a tile, the next screen's middle may lie there
+  if (isClickFree && isSingle && isOnMiddle(e)) startRescue()
   isClickFree = false
 })
 
