@@ -22,7 +22,7 @@ const metricsIntro = `# Metrics
 
 Each router serves these at ` + "`/metrics`" + `, beside the usual metrics of Go and of the process.
 [MONITORING.md](MONITORING.md#alerts) says how to collect them.
-Some labels have further values, which depend on the datapath or appear with their first event.
+A list of values that ends with "…" has further ones, which depend on the datapath and the host.
 [TROUBLESHOOTING.md](TROUBLESHOOTING.md) has the reasons why a host is excluded.
 
 | name | type | labels | meaning |
@@ -31,6 +31,9 @@ Some labels have further values, which depend on the datapath or appear with the
 
 // wordLabels are the labels whose values are carom's own words. The others have the names of services, hosts and the like.
 var wordLabels = []string{"kind", "outcome", "reason", "result", "state", "table", "verdict"}
+
+// furtherValues ends the lists of which this test's datapath has only a part.
+var furtherValues = map[string]string{"carom_capture_packets_total": ", …", "carom_table_usage_ratio": ", …"}
 
 func TestMetricsPage(t *testing.T) {
 	// A description has no type, so that is taken from the samples. Only hosts that probe have samples of these.
@@ -70,7 +73,7 @@ func TestMetricsPage(t *testing.T) {
 				if slices.Contains(wordLabels, l) && name != "carom_host_excluded" {
 					seen := slices.Compact(slices.Sorted(slices.Values(values[name+" "+l])))
 					require.NotEmpty(t, seen, "let this test cause a sample of %s", name)
-					labels[i] += " (`" + strings.Join(seen, "`, `") + "`)"
+					labels[i] += " (`" + strings.Join(seen, "`, `") + "`" + furtherValues[name] + ")"
 				}
 			}
 			rows = append(rows, fmt.Sprintf("| `%s` | %s | %s | %s |\n", name, types[name], strings.Join(labels, ", "), help))

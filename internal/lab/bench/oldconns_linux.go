@@ -14,9 +14,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
-// The datapaths do more for a request once its connection is older than loadrule.YoungTime. wrk cannot keep connections
-// from one measurement to the next, so this process is the client.
-// The measurement, httpold, shows what it costs to tell such requests from long polls.
+// The datapaths do more for a request once its connection is older than loadrule.YoungTime. The measurement httpold shows
+// what it costs to tell such requests from long polls. wrk cannot keep connections from one measurement to the next, so
+// this process is the client.
 
 // oldRequest is long enough to count as a request.
 var oldRequest = []byte("GET /" + strings.Repeat("x", 2*loadrule.MaxControlLen) + " HTTP/1.1\r\nHost: bench\r\n\r\n")

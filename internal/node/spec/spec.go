@@ -58,7 +58,7 @@ type Forwarding struct {
 	Datapath       Datapath
 	TUN            TUN      // the program's own, if it has given one
 	Pin            string   // empty if no state is to stay for the next router
-	Interface      string   // if it is not empty, it must be the one that has Addr
+	Interface      string   // empty for the one that has Addr
 	Interfaces     []string // if it is empty, the machine finds them by the services' addresses
 	AliasPrefixes  []netip.Prefix
 	ForwardingMode dpr.ForwardingMode
