@@ -147,13 +147,32 @@ func testFailedDrain(t *testing.T, b *browser) {
 	tab.awaitRedraw()
 	require.Contains(t, tab.text("body"), why)
 	require.True(t, value[bool](tab, "scrollTo(0, 600), document.querySelector('#notices').getBoundingClientRect().top >= 0"))
-	require.True(t, value[bool](tab, `(button => {
-		scrollTo(0, document.body.scrollHeight)
-		button.scrollIntoView()
-		return button.getBoundingClientRect().top >= document.querySelector('#notices').getBoundingClientRect().bottom - 1
-	})(document.querySelector('#rows .name'))`), "the error covers what the browser scrolls to")
 	tab.click("Dismiss")
 	require.NotContains(t, tab.text("body"), why)
+}
+
+// A notice does not cover what the keyboard selects. Nor does it make a host move that the user opens.
+func testScrollingUnderNotice(t *testing.T, b *browser) {
+	tab := b.open(t, 360, 500)
+	tab.override("/api/history", refuse(http.StatusInternalServerError, "it is broken"))
+	tab.do(chromedp.Navigate(tab.url + "/#key=" + secret))
+	tab.awaitText("#notices", "it is broken")
+	const (
+		names = "document.querySelectorAll('#rows .name')"
+		top   = names + "[1].getBoundingClientRect().top"
+		edge  = "document.querySelector('#notices').getBoundingClientRect().bottom"
+	)
+	value[any](tab, names+"[2].focus(); scrollBy(0, "+top+" - 10); null")
+	require.Less(t, value[float64](tab, top), value[float64](tab, edge))
+	tab.do(chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(kb.ModifierShift)))
+	require.Equal(t, "h2", value[string](tab, "document.activeElement.textContent"))
+	require.GreaterOrEqual(t, value[float64](tab, top), value[float64](tab, edge))
+
+	value[any](tab, "document.activeElement.blur(); scrollBy(0, "+top+" - "+edge+" - 10); null")
+	before := value[float64](tab, top)
+	tab.do(chromedp.MouseClickXY(30, before+5))
+	tab.wait(fmt.Sprintf(usableButton, "Drain…"))
+	require.InDelta(t, before, value[float64](tab, top), 1)
 }
 
 // Only reports of one event by several hosts are merged. A host's last word on a subject is always on top.
