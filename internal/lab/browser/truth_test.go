@@ -151,7 +151,8 @@ func testFailedDrain(t *testing.T, b *browser) {
 	require.NotContains(t, tab.text("body"), why)
 }
 
-// A notice does not cover what the keyboard selects. Nor does it make a host move that the user opens.
+// A notice does not cover what the keyboard selects. A host's row stays in place when the user opens it, which it would
+// not with a scroll-padding on the page.
 func testScrollingUnderNotice(t *testing.T, b *browser) {
 	tab := b.open(t, 360, 500)
 	tab.override("/api/history", refuse(http.StatusInternalServerError, "it is broken"))
