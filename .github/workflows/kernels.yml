@@ -29,6 +29,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26" # go.mod names the series' first release, which has known vulnerabilities
+          go-version: "1.27" # go.mod names the oldest release that works, which may have known vulnerabilities
           check-latest: true
       - run: .ci/kernels load

@@ -19,7 +19,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26" # go.mod names the series' first release, which has known vulnerabilities
+          go-version: "1.27" # go.mod names the oldest release that works, which may have known vulnerabilities
           check-latest: true
       - name: without root
         run: go test -count=1 ./... # setup-go restores the results of earlier runs, too

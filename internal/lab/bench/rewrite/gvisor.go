@@ -3,6 +3,7 @@ package rewrite
 import (
 	"fmt"
 	"math/rand"
+	"net/netip"
 
 	"gvisor.dev/gvisor/pkg/buffer"
 	"gvisor.dev/gvisor/pkg/tcpip"
@@ -38,7 +39,7 @@ func openGvisor(n *network) (*gvisorNAT, error) {
 	nat := g.tables.GetTable(stack.NATID, n.IPv6)
 	nat.Rules, nat.BuiltinChains[stack.Prerouting] = append(nat.Rules, stack.Rule{Filter: filter, Target: dnat}), len(nat.Rules)
 	g.tables.ReplaceTable(stack.NATID, nat, n.IPv6)
-	dnat.Addr, dnat.Port = tcpip.AddrFromSlice(n.addr(thisHost).AsSlice()), servicePort
+	dnat.Addr, dnat.Port = n.addr(thisHost), servicePort
 	n.sendHandshakes(1, func(pkts []dpr.Packet, flags dprtest.Flags) {
 		g.translateOne(pkts[0].Bytes(), flags == dprtest.SYN|dprtest.ACK)
 	})
@@ -49,15 +50,15 @@ func openGvisor(n *network) (*gvisorNAT, error) {
 func makeRoute() (*stack.Route, tcpip.Error) {
 	const nic = 1
 	s := stack.New(stack.Options{NetworkProtocols: []stack.NetworkProtocolFactory{ipv4.NewProtocol}})
-	own := tcpip.AddrFrom4([4]byte{192, 0, 2, 1})
+	own := netip.MustParseAddr("192.0.2.1")
 	if err := s.CreateNIC(nic, channel.New(0, Long, "")); err != nil {
 		return nil, err
 	}
-	if err := s.AddProtocolAddress(nic, tcpip.ProtocolAddress{Protocol: ipv4.ProtocolNumber, AddressWithPrefix: own.WithPrefix()}, stack.AddressProperties{}); err != nil {
+	if err := s.AddProtocolAddress(nic, tcpip.ProtocolAddress{Protocol: ipv4.ProtocolNumber, AddressWithPrefix: tcpip.FullPrefix(own)}, stack.AddressProperties{}); err != nil {
 		return nil, err
 	}
 	s.AddRoute(tcpip.Route{Destination: header.IPv4EmptySubnet, NIC: nic})
-	return s.FindRoute(nic, own, tcpip.AddrFrom4([4]byte{192, 0, 2, 2}), ipv4.ProtocolNumber, false)
+	return s.FindRoute(nic, own, own.Next(), ipv4.ProtocolNumber, false)
 }
 
 func (g *gvisorNAT) translate(pkts []dpr.Packet) {

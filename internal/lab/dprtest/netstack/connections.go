@@ -20,8 +20,7 @@ func (h *Host) Connected(local, remote netip.AddrPort) bool {
 }
 
 func (h *Host) stateOf(local, remote netip.AddrPort) (_ tcp.EndpointState, exists bool) {
-	own, other := fullAddress(local), fullAddress(remote)
-	id := stack.TransportEndpointID{LocalAddress: own.Addr, LocalPort: own.Port, RemoteAddress: other.Addr, RemotePort: other.Port}
+	id := stack.TransportEndpointID{Local: bare(local), Remote: bare(remote)}
 	ep, ok := h.stack.FindTransportEndpoint(protocolOf(local.Addr().Unmap()), header.TCPProtocolNumber, id, wireNIC).(tcpip.Endpoint)
 	if !ok {
 		return 0, false
@@ -31,7 +30,7 @@ func (h *Host) stateOf(local, remote netip.AddrPort) (_ tcp.EndpointState, exist
 
 // Listens reports whether a socket waits for the clients of an address and port.
 func (h *Host) Listens(proto dpr.Proto, at netip.AddrPort) bool {
-	id := stack.TransportEndpointID{LocalAddress: fullAddress(at).Addr, LocalPort: at.Port()}
+	id := stack.TransportEndpointID{Local: bare(at)}
 	return h.stack.FindTransportEndpoint(protocolOf(at.Addr().Unmap()), tcpip.TransportProtocolNumber(proto), id, wireNIC) != nil
 }
 
@@ -70,7 +69,5 @@ func (h *Host) endpoints(yield func(*tcp.Endpoint) bool) {
 
 func endsOf(ep *tcp.Endpoint) (local, remote netip.AddrPort) {
 	id := ep.Info().(*stack.TransportEndpointInfo).ID
-	own, _ := netip.AddrFromSlice(id.LocalAddress.AsSlice())
-	other, _ := netip.AddrFromSlice(id.RemoteAddress.AsSlice())
-	return netip.AddrPortFrom(own, id.LocalPort), netip.AddrPortFrom(other, id.RemotePort)
+	return id.Local, id.Remote
 }

@@ -24,7 +24,7 @@ func newNIC(h *Host) *nic {
 }
 
 // GSOMaxSize implements [stack.GSOEndpoint].
-func (*nic) GSOMaxSize() uint32 { return stack.GVisorGSOMaxSize }
+func (*nic) GSOMaxSize() uint32 { return tcpip.GVisorGSOMaxSize }
 
 // inject delivers a packet into the stack, as received on this interface. It
 // copies the bytes.

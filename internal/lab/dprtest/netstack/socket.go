@@ -65,7 +65,7 @@ const backlog = 128
 func (h *Host) ListenPacket(local netip.AddrPort) (*PacketConn, error) {
 	at := fullAddress(local)
 	if local.Addr().IsUnspecified() {
-		at.Addr = tcpip.Address{}
+		at.Addr = netip.Addr{}
 	}
 	c, err := gonet.DialUDP(h.stack, &at, nil, protocolOf(local.Addr()))
 	if err != nil {
@@ -156,5 +156,10 @@ func (h *Host) DialFrom(ctx context.Context, from netip.Addr, network, address s
 }
 
 func fullAddress(a netip.AddrPort) tcpip.FullAddress {
-	return tcpip.FullAddress{Addr: tcpip.AddrFromSlice(a.Addr().Unmap().AsSlice()), Port: a.Port()}
+	return tcpip.FullAddress{Addr: bare(a).Addr(), Port: a.Port()}
+}
+
+// bare returns an address as the stack needs it: not mapped, and without a zone.
+func bare(a netip.AddrPort) netip.AddrPort {
+	return netip.AddrPortFrom(a.Addr().Unmap().WithZone(""), a.Port())
 }

@@ -84,14 +84,8 @@ func setTCP(s *stack.Stack) error {
 
 // addAddress gives the stack an address.
 func addAddress(s *stack.Stack, p netip.Prefix) error {
-	err := s.AddProtocolAddress(wireNIC, tcpip.ProtocolAddress{
-		Protocol: protocolOf(p.Addr()),
-		AddressWithPrefix: tcpip.AddressWithPrefix{
-			Address:   tcpip.AddrFromSlice(p.Addr().AsSlice()),
-			PrefixLen: p.Bits(),
-		},
-	}, stack.AddressProperties{})
-	if err != nil {
+	a := tcpip.ProtocolAddress{Protocol: protocolOf(p.Addr()), AddressWithPrefix: p}
+	if err := s.AddProtocolAddress(wireNIC, a, stack.AddressProperties{}); err != nil {
 		return errors.New(err.String())
 	}
 	return nil
