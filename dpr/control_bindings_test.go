@@ -47,7 +47,7 @@ func TestBindingLastsWhileItsClientHasFlows(t *testing.T) {
 		idle := v.next()
 		v.bindTo("self")
 		idle.bindTo("self")
-		open := dpr.Flow{Proto: v.proto(), FlowKey: dpr.FlowKey{Client: v.from, Frontend: v.to}, State: flowstate.Established}
+		open := dpr.Flow{Proto: v.proto(), Client: v.from, Frontend: v.to, State: flowstate.Established}
 		interval := control.ListingInterval(persistence)
 		renewals := 0
 		for range 2 * persistence / interval {
@@ -116,7 +116,7 @@ func TestBindingsOfDirectClients(t *testing.T) {
 func TestOldFlowDoesNotBringAClientBack(t *testing.T) {
 	v := &persistentClient{newFixture(t, small), client, vip}
 	v.setCandidates(nil, func(c *control.Constraints) { c.LacksBindings = true })
-	old := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, State: flowstate.Established}
+	old := dpr.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, State: flowstate.Established}
 	v.Control().RenewBinding(old, v.now)
 	require.Equal(t, "self", v.dial())
 	v.hear("h3", 1, time.Minute)

@@ -89,9 +89,9 @@ func TestHalfClosedFlowIsQueriedOncePerTimeout(t *testing.T) {
 
 func TestResponsesEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newFixture(t, small)
-	require.True(t, b.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, Peer: "h2", State: flowstate.UDPFlow}, control.LaterSync, b.now))
+	require.True(t, b.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, Client: client, Frontend: dns, Peer: "h2", State: flowstate.UDPFlow}, control.LaterSync, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.Control().Queries.Resolve(control.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, control.SocketGone, b.now)
+	b.Control().Queries.Resolve(control.FlowQuery{Peer: b.PeerID("h2"), Client: client, Frontend: dns}, control.SocketGone, b.now)
 	require.Equal(t, flowstate.UDPFlow, b.onlyFlow().State)
 }
 

@@ -105,7 +105,7 @@ func TestUnconfirmedFlowSurvivesALateRecovery(t *testing.T) {
 	c.unresponsive = true
 	c.connect()
 	c.run(59 * time.Second)
-	c.Control().Queries.Resolve(control.FlowQuery{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: clientPort(9), Frontend: vip}}, control.SocketGone, c.now)
+	c.Control().Queries.Resolve(control.FlowQuery{Peer: c.PeerID("h2"), Client: clientPort(9), Frontend: vip}, control.SocketGone, c.now)
 	c.run(time.Second)
 	require.Equal(t, "established", c.state(client))
 }

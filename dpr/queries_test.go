@@ -307,7 +307,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 func TestResponsesThatMatchNoFlow(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{}).warmUpPeer()
 	c.establish()
-	q := control.FlowQuery{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}
+	q := control.FlowQuery{Peer: c.PeerID("h2"), Client: client, Frontend: vip}
 	for name, change := range map[string]func(*control.FlowQuery){
 		"another peer's":      func(q *control.FlowQuery) { q.Peer = c.PeerID("h3") },
 		"no peer's":           func(q *control.FlowQuery) { q.Peer = 77 },
@@ -361,7 +361,7 @@ func TestAddedFlows(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
 	c.sockets[client] = control.SocketOpen
-	f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: "h2", State: flowstate.Established}
+	f := dpr.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: "h2", State: flowstate.Established}
 	require.True(t, c.AddFlow(f, c.now))
 	require.True(t, c.AddFlow(f, c.now), "it is there already")
 	require.Equal(t, 1, c.openFlows("h2", "web"))
@@ -387,7 +387,7 @@ func TestAddedFlowWasChosenElsewhere(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("h3")
 	c.requireForward(c.fromNetwork(tcpFrom(client, syn, 1, 0)), "h3")
-	f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: "h2", State: flowstate.Established}
+	f := dpr.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: "h2", State: flowstate.Established}
 	require.True(t, c.AddFlow(f, c.now))
 	c.requireForward(c.fromNetwork(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = "h3"

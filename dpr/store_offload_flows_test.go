@@ -19,7 +19,7 @@ import (
 
 // install offloads a connection to h2.
 func (c *offloadFixture) install(port int, state flowstate.State) {
-	f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: "h2"}
+	f := dpr.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: "h2"}
 	require.True(c.t, c.AddFlow(f, c.now))
 	c.kernel.flows[f.FlowKey].State, c.sockets[f.Client] = state, control.SocketOpen
 }

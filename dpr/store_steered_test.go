@@ -31,8 +31,8 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	x.choose("h2")
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
 	want := map[control.Claim]bool{
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}: true,
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                         true,
+		{Proto: dpr.TCP, Client: clientPort(2), Frontend: served.outer.Frontend, Inner: served.inner}: true,
+		{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: x.PeerID("h2")}:                         true,
 	}
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.claims)
@@ -241,7 +241,7 @@ func TestForgettingAnEndedConnectionSparesTheNext(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.choose("h2")
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
-	f := dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: "h2", State: flowstate.Closed}
+	f := dpr.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: "h2", State: flowstate.Closed}
 	x.ForgetFlow(f)
 	require.Len(t, x.kernel.claims, 1)
 	f.State = flowstate.Embryonic

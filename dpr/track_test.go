@@ -148,11 +148,11 @@ func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*fixture){
 		"data": func(b *fixture) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *fixture) {
-			b.Control().Queries.Resolve(control.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, control.SocketOpen, b.now)
+			b.Control().Queries.Resolve(control.FlowQuery{Peer: b.PeerID("h2"), Client: client, Frontend: vip}, control.SocketOpen, b.now)
 		},
 	} {
 		b := newFixture(t, small)
-		require.True(t, b.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: "h2", State: flowstate.Closed}, b.now))
+		require.True(t, b.AddFlow(dpr.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: "h2", State: flowstate.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
 		require.Equal(t, flowstate.Closed, b.onlyFlow().State, "late packets do not")
 		revive(b)

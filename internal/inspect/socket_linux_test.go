@@ -83,7 +83,7 @@ func TestSocketIsTaken(t *testing.T) {
 	require.ErrorContains(t, checkAs(4321), "belongs to user 1234, and is closed")
 	require.ErrorContains(t, checkAs(0), "user 1234, who has no router here")
 	for owner, isBelieved := range map[uint32]bool{0: false, 1234: true} {
-		tun := &netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: datapath.TUNName}, Mode: netlink.TUNTAP_MODE_TUN, Owner: owner}
+		tun := &netlink.Tuntap{Name: datapath.TUNName, Mode: netlink.TUNTAP_MODE_TUN, Owner: owner}
 		require.NoError(t, h.Do(func() error { return netlink.LinkAdd(tun) }))
 		require.Equal(t, isBelieved, checkAs(0) == nil, "the router is of user %d", owner)
 		require.NoError(t, h.Do(func() error { return netlink.LinkDel(tun) }))

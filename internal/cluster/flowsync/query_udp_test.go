@@ -22,7 +22,7 @@ func TestUDPFlowEndsIfItsPeerLacksTheQuery(t *testing.T) {
 			require.Equal(t, PathUDPStates, path)
 			return failure
 		}
-		q := control.FlowQuery{FlowKey: dpr.FlowKey{Client: client, Frontend: web}, Peer: f.peerID("b"), IsUDP: true}
+		q := control.FlowQuery{Client: client, Frontend: web, Peer: f.peerID("b"), IsUDP: true}
 		require.True(t, f.engine.AddFlow(dpr.Flow{Proto: dpr.UDP, FlowKey: q.FlowKey, State: flowstate.UDPNew, Peer: "b"}, time.Now()))
 		f.Query(t.Context(), b, []control.FlowQuery{q})
 		require.Equal(t, kept, f.engine.Stats().Flows[flowstate.UDPNew], failure)

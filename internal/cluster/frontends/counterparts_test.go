@@ -12,7 +12,7 @@ import (
 
 func TestCounterpartOf(t *testing.T) {
 	parseAddrs := func(text string) (list []netip.Addr) {
-		for _, word := range strings.Fields(text) {
+		for word := range strings.FieldsSeq(text) {
 			list = append(list, netip.MustParseAddr(word))
 		}
 		return list

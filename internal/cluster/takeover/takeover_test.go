@@ -131,7 +131,7 @@ func TestMoveAddrIsRetried(t *testing.T) {
 			return ctx.Err()
 		}
 		m.updateMoves(t.Context(), new(frontends.Own), []netip.Addr{peerAddr}, nil)
-		bubble.Advance(2*moveRetryInterval + time.Second)
+		synctest.Sleep(2*moveRetryInterval + time.Second)
 		require.Equal(t, 3, calls)
 		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
 		require.False(t, ended)

@@ -27,7 +27,7 @@ func TestDatagramsFollowTheirFlowByACardOnTheSameNetwork(t *testing.T) {
 		return a
 	}
 	addCard := func(name, prefix string) netlink.Link {
-		card := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: name, HardwareAddr: k.head[:6]}, PeerName: name + "p"}
+		card := &netlink.Veth{Name: name, HardwareAddr: k.head[:6], PeerName: name + "p"}
 		require.NoError(t, nl.LinkAdd(card))
 		require.NoError(t, nl.AddrAdd(card, parse(prefix)))
 		return card

@@ -72,7 +72,7 @@ func TestFailuresOfClose(t *testing.T) {
 	r.config.noTCX = true
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.host.Do(func() error { return Remove("") }))
-		require.NoError(t, r.host.Netlink().LinkSetDown(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: r.config.TUN}}))
+		require.NoError(t, r.host.Netlink().LinkSetDown(&netlink.Device{Name: r.config.TUN}))
 		r.requireReported(in, r.start().Close)
 	}
 }
@@ -184,7 +184,7 @@ func TestFailuresOfPinnedLinks(t *testing.T) {
 		require.Equal(t, in.Site == "" || strings.Contains(in.Site, "Update"), r.has("tcx next TCXIngress 1"), in.Site)
 		require.NoError(t, r.nl.LinkDel(next))
 	}
-	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
+	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{Index: 9999}) }), unix.ENODEV)
 }
 
 // strangersDir returns the part of a folder that a router with another address has on the rig's host.
@@ -201,7 +201,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 	r.config.Pin = lab.PinDir(t)
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
-			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
+			_, err := addFilter(r.nl, &netlink.Device{Name: "lo", Index: 1}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
 			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersDir(), 0o700)))
 			r.requireReported(in, func() error { return Remove(folder) }, "readPinned") // it only counts connections
 		}

@@ -23,7 +23,7 @@ func TestSYNOnRedirectedPortsNeedsTheEngine(t *testing.T) {
 	reusePorts := func(state flowstate.State) string {
 		port++
 		client := netip.AddrPortFrom(s.client.Addr(), port)
-		f := control.OffloadedFlow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: s.own}, Peer: l2Peer, State: state}
+		f := control.OffloadedFlow{Service: "web", Proto: dpr.TCP, Client: client, Frontend: s.own, Peer: l2Peer, State: state}
 		_, ok := k.flows.Install(&f, nil)
 		require.True(t, ok)
 		verdict, _ := k.run(t, k.progs.objects.Ingress, dprtest.TCP(client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: 77}))

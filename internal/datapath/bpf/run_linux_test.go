@@ -26,7 +26,7 @@ func TestRunLogsFailedRepairs(t *testing.T) {
 	r.start()
 	r.ifaces.nics = append(r.ifaces.nics, &nic{name: "vpn0"})
 	openTUN(t, r.host, "vpn0")
-	lo := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 1}}
+	lo := &netlink.Device{Index: 1}
 	require.NoError(t, r.host.Netlink().AddrAdd(lo, &netlink.Addr{IPNet: hostNet(netip.MustParseAddr("192.0.2.99"))}))
 	require.NoError(t, r.Run(ctx))
 	require.Regexp(t, "repair failed.*no Ethernet headers", r.log.String())

@@ -33,7 +33,7 @@ func newTap(t *testing.T, k *runner) *tap {
 	t.Helper()
 	p, nl := &tap{runner: k, fd: openLink(t, k.host, unix.ETH_P_ALL).fd}, k.host.Netlink()
 	p.sender = openLink(t, k.host, 0).fd
-	require.NoError(t, syserr.Ignore(nl.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth1"}, PeerName: "cable"}), unix.EEXIST))
+	require.NoError(t, syserr.Ignore(nl.LinkAdd(&netlink.Veth{Name: "eth1", PeerName: "cable"}), unix.EEXIST))
 	for name, link := range map[string]*netlink.Link{"eth1": &p.eth1, "cable": &p.cable} {
 		var err error
 		*link, err = nl.LinkByName(name)

@@ -115,8 +115,8 @@ func referenceEngine(t *testing.T, a addrs, c carriedTuples) *dpr.Engine {
 		Counterparts: []dpr.Counterpart{{Service: "web", Frontend: a.foreign, Local: a.own}},
 	}}))
 	for _, f := range []dpr.Flow{
-		{FlowKey: dpr.FlowKey{Client: c.via.Src, Frontend: c.via.Dst}, Peer: "peer"},
-		{FlowKey: dpr.FlowKey{Client: c.to.Src, Frontend: c.to.Dst}, Inner: dpr.FlowKey{Client: c.from.Dst, Frontend: c.from.Src}},
+		{Client: c.via.Src, Frontend: c.via.Dst, Peer: "peer"},
+		{Client: c.to.Src, Frontend: c.to.Dst, Inner: dpr.FlowKey{Client: c.from.Dst, Frontend: c.from.Src}},
 	} {
 		f.Proto, f.State = dpr.TCP, flowstate.Established
 		require.True(t, e.AddFlow(f, time.Now()))

@@ -15,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -81,7 +80,7 @@ func (l *link) hasAlerted() bool {
 func (l *link) timeUntil(isLossy bool) (took time.Duration) {
 	const step = 250 * time.Millisecond
 	for ; l.Results().IsLossy("b") != isLossy && took < 2*time.Minute; took += step {
-		bubble.Advance(step)
+		synctest.Sleep(step)
 	}
 	return took
 }
@@ -181,7 +180,7 @@ func TestWhatStartsAMeasurement(t *testing.T) {
 			const ofRounds = 2 * 10
 			l.set(sound)
 			tt.event(l)
-			bubble.Advance(10 * time.Second)
+			synctest.Sleep(10 * time.Second)
 			require.Equal(t, tt.measures, l.set(sound) > ofRounds+5, name)
 			require.Equal(t, tt.alerts, l.hasAlerted(), name)
 			time.Sleep(10 * time.Second)

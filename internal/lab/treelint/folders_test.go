@@ -27,7 +27,7 @@ func readDiagram(t *testing.T) (d diagram) {
 	// A line has a piece of the arrow, folders with one space between them, and their job after several spaces.
 	for _, line := range regexp.MustCompile(`(?m)^ [│▼] +(\S.*?)  `).FindAllStringSubmatch(section, -1) {
 		var folders []string
-		for _, folder := range strings.Fields(line[1]) {
+		for folder := range strings.FieldsSeq(line[1]) {
 			folders = append(folders, "./"+folder)
 		}
 		d = append(d, folders)

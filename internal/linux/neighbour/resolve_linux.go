@@ -142,7 +142,7 @@ func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 	if s.closed.Load() {
 		return best, net.ErrClosed
 	}
-	link := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Index: s.ifi.Index}}
+	link := &netlink.GenericLink{Index: s.ifi.Index}
 	list, err := s.nl.AddrList(link, family)
 	if err != nil && !errors.Is(err, netlink.ErrDumpInterrupted) { // with ErrDumpInterrupted, most addresses are there
 		return best, err

@@ -53,7 +53,7 @@ func TestWhichNotificationsAreRelevant(t *testing.T) {
 	require.True(t, concerns(unix.RTNLGRP_IPV4_IFADDR, func() { h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24") }))
 	require.Len(t, n.MissingAddrs(ips("192.0.2.1")), 1)
 
-	other := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "other"}, PeerName: "otherp"}
+	other := &netlink.Veth{Name: "other", PeerName: "otherp"}
 	require.NoError(t, h.Netlink().LinkAdd(other))
 	require.False(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.Netlink().LinkDel(other)) }))
 	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0"))) // Otherwise the first notification would say that.

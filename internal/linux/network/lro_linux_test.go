@@ -81,11 +81,11 @@ func TestLROIsTurnedOffWhereClientsAndPeersArrive(t *testing.T) {
 		portWith("192.0.2.1/24"), lab.Port{Segment: "one"}, lab.Port{Segment: "two"}, portWith("198.18.0.1/24"))
 	require.NoError(t, err)
 	h := &bareHost{added}
-	bridge := &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "br0"}}
+	bridge := &netlink.Bridge{Name: "br0"}
 	require.NoError(t, h.Netlink().LinkAdd(bridge))
 	require.NoError(t, h.Netlink().LinkSetMaster(h.nic(t, "eth1"), bridge))
 	require.NoError(t, h.Netlink().LinkSetMaster(h.nic(t, "eth2"), bridge))
-	skip.Missing(t, h.Netlink().LinkAdd(&netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "net0", ParentIndex: bridge.Index}}))
+	skip.Missing(t, h.Netlink().LinkAdd(&netlink.Macvlan{Name: "net0", ParentIndex: bridge.Index}))
 	n, drivers, log := h.openWithDrivers(t, "net0")
 	drivers.turnOn("eth0", "eth1", "eth2", "eth3", "net0")
 

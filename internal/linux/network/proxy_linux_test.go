@@ -277,8 +277,8 @@ func TestIPVLANCannotProxy(t *testing.T) {
 	h := &Host{}
 	h.frontends = ips("192.0.2.1", "198.18.0.1")
 	links := map[int]netlink.Link{
-		1: &netlink.IPVlan{LinkAttrs: netlink.LinkAttrs{Name: "net0"}},
-		2: &netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Name: "net1"}},
+		1: &netlink.IPVlan{Name: "net0"},
+		2: &netlink.Macvlan{Name: "net1"},
 	}
 	var addrs []netlink.Addr
 	for i, a := range h.frontends {

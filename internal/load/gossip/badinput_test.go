@@ -12,7 +12,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -30,7 +29,7 @@ func (s *testHost) inject(list ...[]byte) {
 func TestDamage(t *testing.T) {
 	withFiveHosts(t, func(t *testing.T, n *network, hosts []*testHost) {
 		n.setCut(func(_ bool, _, to netip.AddrPort) bool { return to == addrOf(1) })
-		bubble.Advance(time.Second) // everything sent from now on is new to host 1
+		synctest.Sleep(time.Second) // everything sent from now on is new to host 1
 		var sent [][]byte
 		n.mu.Lock()
 		n.onSend = func(_, to netip.AddrPort, b []byte) {
@@ -39,7 +38,7 @@ func TestDamage(t *testing.T) {
 			}
 		}
 		n.mu.Unlock()
-		bubble.Advance(700 * time.Millisecond)
+		synctest.Sleep(700 * time.Millisecond)
 		one, view := hosts[0], hosts[0].states()
 		accepted := one.g.Stats().Accepted
 		for _, b := range sent {
@@ -82,7 +81,7 @@ func TestPlainDatagrams(t *testing.T) {
 		hugeField := []byte{encryptionVersion, 0x81, 0xa1, 'x', 0xc9, 255, 255, 255, 255, 5}
 		one.inject(member, hugeField, []byte("GET / HTTP/1.1\r\n\r\n"))
 		require.Equal(t, before.Foreign+3, one.g.Stats().Foreign)
-		bubble.Advance(time.Minute)
+		synctest.Sleep(time.Minute)
 		require.False(t, one.g.lost.has(addrOf(50)), "it never was a member")
 	})
 }
@@ -117,7 +116,7 @@ func TestPoisonedVersions(t *testing.T) {
 		late := startHost(t, n, 6, hostConfig{})
 		hosts = append(hosts, late)
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
-		bubble.Advance(skip.Size(40*time.Second, 2*time.Minute))
+		synctest.Sleep(skip.Size(40*time.Second, 2*time.Minute))
 		for i := range 10 {
 			require.False(t, hosts[0].g.lost.has(addrOf(60+i)), "poison%d never was a member", i)
 		}
@@ -130,7 +129,7 @@ func TestAgesAddUp(t *testing.T) {
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(5) })
 		made := map[string]time.Time{} // by report
 		for range 100 {
-			bubble.Advance(100 * time.Millisecond)
+			synctest.Sleep(100 * time.Millisecond)
 			origin, far := hosts[0].g.queue.entry("h1"), hosts[4].g.queue.entry("h1")
 			made[origin.msg] = origin.made
 			if want, known := made[far.msg]; known { // not if it was made before this loop

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -70,7 +71,7 @@ func TestStopsSoon(t *testing.T) {
 	} {
 		bubble.Run(t, name, func(t *testing.T) {
 			hosts := startHosts(t, newNetwork(), 2, hostConfig{change: change})
-			bubble.Advance(20*time.Second + 123*time.Millisecond)
+			synctest.Sleep(20*time.Second + 123*time.Millisecond)
 			began := time.Now()
 			hosts[1].stop()
 			require.LessOrEqual(t, time.Since(began), 5*time.Second)
@@ -90,7 +91,7 @@ func TestClustersDoNotMix(t *testing.T) {
 			n := newNetwork()
 			a := startHosts(t, n, 2, hostConfig{cluster: "blue"})[0]
 			c := startHost(t, n, 3, other)
-			bubble.Advance(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
+			synctest.Sleep(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
 			require.Equal(t, allUp(1, 2), a.states())
 			require.NotContains(t, c.states(), " ", "nobody but itself")
 			require.Positive(t, a.g.Stats().Foreign)

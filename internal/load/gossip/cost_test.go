@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"text/tabwriter"
 	"time"
 
@@ -29,7 +30,7 @@ func TestCost(t *testing.T) {
 	w := tabwriter.NewWriter(&table, 0, 0, 2, ' ', tabwriter.AlignRight)
 	fmt.Fprintln(w, "per host and second\thosts\tpackets\tbytes\tof them by streams\ta report every\t")
 	var length int
-	for _, s := range strings.Split(*figureHosts, ",") {
+	for s := range strings.SplitSeq(*figureHosts, ",") {
 		n, err := strconv.Atoi(s)
 		require.NoError(t, err)
 		bubble.Run(t, s, func(t *testing.T) {
@@ -67,7 +68,7 @@ func measureCost(t *testing.T, n int) (rates, int) {
 	net.onSend = tap.record
 	hosts := startHosts(t, net, n, hostConfig{change: func(c *Config) { c.Logger = slog.New(slog.DiscardHandler) }})
 	waitUntilAllUp(t, hosts)
-	bubble.Advance(20 * time.Second) // until everything is known everywhere
+	synctest.Sleep(20 * time.Second) // until everything is known everywhere
 	window := min(3*time.Minute, 10_000*time.Second/time.Duration(n))
 	net.streamed.Store(0)
 	c := tap.during(window, n)

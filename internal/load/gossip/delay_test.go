@@ -8,7 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -23,7 +22,7 @@ func TestRelayedReportsAreNotLate(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				hosts := startHosts(t, newNetwork(), size, hostConfig{})
 				waitUntilAllUp(t, hosts)
-				bubble.Advance(10 * time.Second)
+				synctest.Sleep(10 * time.Second)
 				const seconds = 20
 				late, lateWithoutDelay := countLate(hosts, seconds*time.Second)
 				t.Logf("%d reports were late, and %d without the delay of %v", late, lateWithoutDelay, hosts[0].table.Members(time.Now())[1].Delay)
@@ -43,7 +42,7 @@ func countLate(hosts []*testHost, d time.Duration) (late, lateWithoutDelay int) 
 	// moment of a round, and could miss nearly all reports that are late for a short time.
 	const step = 47 * time.Millisecond
 	for range d / step {
-		bubble.Advance(step)
+		synctest.Sleep(step)
 		for _, h := range hosts {
 			for _, m := range h.table.Members(time.Now()) {
 				hasJustPassed := func(limit time.Duration) bool { return limit < m.Age && m.Age <= limit+step }

@@ -30,13 +30,13 @@ const incarnationLen = 8
 // parseMember returns the run of a host that a node of memberlist stands for. A host of an earlier release has no metadata,
 // and the number in its name is its incarnation.
 func parseMember(n *memberlist.Node) (m member, ok bool) {
-	at := strings.LastIndexByte(n.Name, '@')
-	if at < 1 {
+	id, number, found := strings.CutLast(n.Name, "@")
+	if !found || id == "" {
 		return m, false
 	}
-	incarnation, err := strconv.ParseUint(n.Name[at+1:], 16, 64)
+	incarnation, err := strconv.ParseUint(number, 16, 64)
 	if len(n.Meta) >= incarnationLen {
 		incarnation = binary.BigEndian.Uint64(n.Meta)
 	}
-	return member{n.Name[:at], incarnation}, err == nil
+	return member{id, incarnation}, err == nil
 }

@@ -20,7 +20,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -242,7 +241,7 @@ func stopAll(hosts ...*testHost) {
 		stopping.Go(h.stop)
 	}
 	stopping.Wait()
-	bubble.Advance(time.Minute) // memberlist may still be waiting for a peer
+	synctest.Sleep(time.Minute) // memberlist may still be waiting for a peer
 }
 
 // within lets up to d pass until ok is true, and returns how long it took.
@@ -251,7 +250,7 @@ func within(t *testing.T, d time.Duration, ok func() bool) time.Duration {
 	begin := time.Now()
 	for !ok() {
 		require.LessOrEqual(t, time.Since(begin), d, "too late")
-		bubble.Advance(10 * time.Millisecond)
+		synctest.Sleep(10 * time.Millisecond)
 	}
 	return time.Since(begin)
 }

@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -22,7 +21,7 @@ func TestReplaysGetNoResponse(t *testing.T) {
 		n.onSend = func(_, _ netip.AddrPort, b []byte) { tape = append(tape, bytes.Clone(b)) }
 		n.mu.Unlock()
 		n.setCut(func(udp bool, from, to netip.AddrPort) bool { return udp && from == addrOf(2) && to == addrOf(3) })
-		bubble.Advance(10 * time.Second)
+		synctest.Sleep(10 * time.Second)
 		n.mu.Lock()
 		n.onSend = nil
 		n.mu.Unlock()
@@ -34,7 +33,7 @@ func TestReplaysGetNoResponse(t *testing.T) {
 			victim.inject(tape...) // no time passes, so whatever the host sends is a response
 			require.Equal(t, before.Sent, victim.g.Stats().Sent)
 			require.Greater(t, victim.g.Stats().Replayed, before.Replayed)
-			bubble.Advance(100 * time.Millisecond)
+			synctest.Sleep(100 * time.Millisecond)
 		}
 		require.True(t, agree(hosts, allUp(1, 5)))
 	})
@@ -87,7 +86,7 @@ func TestRarerReportsAreLoggedOnce(t *testing.T) {
 	for maxRate, lines := range map[int]int{reports.DefaultMaxRate: 0, 2000: 1} {
 		synctest.Test(t, func(t *testing.T) {
 			hosts := startHosts(t, newNetwork(), 5, hostConfig{change: func(c *Config) { c.MaxRate = maxRate }})
-			bubble.Advance(2 * time.Minute)
+			synctest.Sleep(2 * time.Minute)
 			require.Equal(t, lines, strings.Count(hosts[0].log.String(), "reports become rarer"))
 		})
 	}

@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
@@ -23,15 +21,15 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 				sent.Add(1)
 				saysHealthy.Store(r.Services[0].Healthy)
 			})
-			bubble.Advance(time.Minute)
+			synctest.Sleep(time.Minute)
 			for sent.Store(0); sent.Load() == 0; { // until just after a regular report
-				bubble.Advance(time.Millisecond)
+				synctest.Sleep(time.Millisecond)
 			}
 			flap := func(times int) int {
 				sent.Store(0)
 				for i := range times {
 					table.SetHealth("www", i%2 == 1, false)
-					bubble.Advance(7 * time.Millisecond)
+					synctest.Sleep(7 * time.Millisecond)
 				}
 				return int(sent.Load())
 			}
@@ -41,13 +39,13 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 			for i := range 21 { // for over two periods, early reports keep postponing the regular one
 				require.NoError(t, table.SetSelf(Self{ID: "a", Weight: new(2 + i), Services: []LocalService{{Name: "www"}}}))
 				table.SetHealth("www", true, false) // no change, so it uses up nothing
-				bubble.Advance(DefaultMinInterval)
+				synctest.Sleep(DefaultMinInterval)
 			}
 			table.SetHealth("www", false, false)
-			bubble.Advance(time.Millisecond)
+			synctest.Sleep(time.Millisecond)
 			require.False(t, saysHealthy.Load(), "an outage on a busy host")
 			require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
-			bubble.Advance(time.Millisecond)
+			synctest.Sleep(time.Millisecond)
 			require.True(t, saysHealthy.Load(), "its end, which comes with a reload")
 		})
 	}

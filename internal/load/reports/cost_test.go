@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"text/tabwriter"
 	"time"
 
@@ -32,7 +33,7 @@ func TestCost(t *testing.T) {
 	for _, oneByOne := range []bool{false, true} {
 		name := map[bool]string{false: "broadcast or multicast", true: "list"}[oneByOne]
 		var length int
-		for _, s := range strings.Split(*costHosts, ",") {
+		for s := range strings.SplitSeq(*costHosts, ",") {
 			n, err := strconv.Atoi(s)
 			require.NoError(t, err)
 			bubble.Run(t, fmt.Sprint(name, "/", n), func(t *testing.T) {
@@ -94,13 +95,13 @@ func measureCost(t *testing.T, n int, oneByOne bool) (rates, int) {
 		length.Store(int64(len(b)))
 	}
 	sender := startHost(t, net, 1, func(c *BroadcasterConfig) { c.To = to })
-	bubble.Advance(2 * DefaultPeriod) // after the first, the length of a report is known
+	synctest.Sleep(2 * DefaultPeriod) // after the first, the length of a report is known
 	r := expectedCost(n, int(length.Load()), oneByOne)
-	bubble.Advance(2 * r.period)
+	synctest.Sleep(2 * r.period)
 	datagrams.Store(0)
 	bytes.Store(0)
 	window := 100 * r.period
-	bubble.Advance(window)
+	synctest.Sleep(window)
 	sender.stop()
 	r.packets, r.bytes = float64(datagrams.Load())/window.Seconds(), float64(bytes.Load())/window.Seconds()
 	return r, int(length.Load())

@@ -9,7 +9,7 @@ import (
 )
 
 func parseAddrs(text string) (list []netip.Addr) {
-	for _, word := range strings.Fields(text) {
+	for word := range strings.FieldsSeq(text) {
 		list = append(list, netip.MustParseAddr(word))
 	}
 	return list

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -38,7 +39,7 @@ func TestClustersDoNotMix(t *testing.T) {
 				c.Keys = tt.theirs
 				require.NoError(t, c.Table.SetSelf(Self{Cluster: tt.theirName, ID: "h1", Node: node(7)}))
 			})
-			bubble.Advance(3 * time.Minute)
+			synctest.Sleep(3 * time.Minute)
 			stats := a.broadcaster.Stats()
 			require.Positive(t, stats.Foreign)
 			require.Equal(t, stats.Received, stats.Own+stats.Foreign)
@@ -47,7 +48,7 @@ func TestClustersDoNotMix(t *testing.T) {
 
 			log.Reset()
 			require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{netip.AddrPortFrom(node(7).Addr(), DefaultPort)}))
-			bubble.Advance(3 * time.Minute)
+			synctest.Sleep(3 * time.Minute)
 			require.Equal(t, stats.Foreign, a.broadcaster.Stats().Foreign, "a listed peer is not foreign")
 			require.Regexp(t, `^.*WARN.*report-refused.*`+tt.want.Error()+`.*\n$`, log.String())
 			require.Empty(t, a.table.IgnoredHosts(time.Now()))

@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/internal/lab/bubble"
 )
 
 func TestSetTargets(t *testing.T) {
@@ -18,19 +16,19 @@ func TestSetTargets(t *testing.T) {
 		a := startHost(t, n, 1, func(c *BroadcasterConfig) { c.To = to(2) })
 		b := startHost(t, n, 2, func(c *BroadcasterConfig) { c.To = to(1) })
 		c := startHost(t, n, 3, func(c *BroadcasterConfig) { c.To = to(1) })
-		bubble.Advance(3 * time.Second)
+		synctest.Sleep(3 * time.Second)
 		require.Equal(t, "h1:up h2:up", b.states())
 		require.Equal(t, "h3:up", c.states(), "nobody tells it")
 
 		require.ErrorContains(t, a.broadcaster.SetTargets(nil), "To is empty")
 		require.ErrorContains(t, a.broadcaster.SetTargets([]netip.AddrPort{{}}), "not an address and port")
 		require.NoError(t, a.broadcaster.SetTargets(append(to(2), to(3)...)))
-		bubble.Advance(3 * time.Second)
+		synctest.Sleep(3 * time.Second)
 		require.Equal(t, "h1:up h2:up", b.states())
 		require.Equal(t, "h1:up h3:up", c.states())
 
 		require.NoError(t, a.broadcaster.SetTargets(to(3)))
-		bubble.Advance(time.Minute)
+		synctest.Sleep(time.Minute)
 		require.Equal(t, "h1:down h2:up", b.states())
 		require.Equal(t, "h1:up h3:up", c.states())
 	})

@@ -49,7 +49,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		sp, at := *n.firstSpec, spectest.AddrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "web", Ports: spectest.Ports(80, 80)}, {Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
-		kernel.flows = []dpr.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}
+		kernel.flows = []dpr.Flow{{Proto: dpr.TCP, Frontend: at[1]}, {Proto: dpr.TCP, Frontend: at[2]}}
 		n.flows.Install("b", []flowsync.Group{
 			{GroupKey: flowsync.GroupKey{Proto: dpr.TCP, State: flowstate.Closing}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[1]}}},
 			{GroupKey: flowsync.GroupKey{Proto: dpr.UDP, State: flowstate.UDPFlow}, Flows: flowsync.Keys{{Client: at[0], Frontend: at[2]}}},

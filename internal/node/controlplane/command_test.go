@@ -65,7 +65,7 @@ func TestLoggerMayReadTheNode(t *testing.T) {
 			n := startNode(t, cfg, parts)
 			defer n.Close()
 			started.Store(n)
-			bubble.Advance(time.Second)
+			synctest.Sleep(time.Second)
 
 			isBroken.Store(true)
 			command(n, cfg)

@@ -37,15 +37,15 @@ const shortPeriod = 50 * time.Millisecond
 func singleNodeParts() (node.Config, platform.Parts) {
 	n := datapathtest.NewNullDevice()
 	return node.Config{
-			ID:       "a",
-			Addr:     netip.MustParseAddr("198.18.0.1"),
-			Services: []node.Service{{Name: "web", Port: 80}},
-			Peers:    []string{"198.18.0.2:6082"},
-			Keys:     []string{"00112233445566778899aabbccddeeff"},
-			Period:   shortPeriod,
-		}, platform.Parts{
-			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: dialNothing,
-		}
+		ID:       "a",
+		Addr:     netip.MustParseAddr("198.18.0.1"),
+		Services: []node.Service{{Name: "web", Port: 80}},
+		Peers:    []string{"198.18.0.2:6082"},
+		Keys:     []string{"00112233445566778899aabbccddeeff"},
+		Period:   shortPeriod,
+	}, platform.Parts{
+		Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: dialNothing,
+	}
 }
 
 // newRouter returns a router for a node's configuration, which has yet to run.

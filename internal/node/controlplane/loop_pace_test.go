@@ -32,8 +32,7 @@ func TestPauseTakesCommandsAndNothingElse(t *testing.T) {
 		synctest.Wait()
 		require.Same(t, before, n.state.Load().cluster, "no round has run")
 
-		time.Sleep(time.Until(began.Add(time.Second)))
-		synctest.Wait()
+		synctest.Sleep(time.Until(began.Add(time.Second)))
 		require.Equal(t, time.Now(), lastRound())
 	})
 }

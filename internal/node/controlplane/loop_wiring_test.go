@@ -154,7 +154,7 @@ func (c *ManualRun) process(data []byte) dpr.Verdict {
 
 // addRedirectedFlow makes an established connection that "b" serves.
 func addRedirectedFlow(n *ManualRun, client string) control.FlowQuery {
-	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), FlowKey: dpr.FlowKey{Client: spectest.AddrPorts(client)[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}}
+	q := control.FlowQuery{Peer: n.engine.Control().Placement.PeerID("b"), Client: spectest.AddrPorts(client)[0], Frontend: spectest.AddrPorts("192.0.2.1:80")[0]}
 	n.engine.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: "b"}, time.Now())
 	return q
 }
@@ -255,7 +255,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		sp, b, at := *n.firstSpec, n.state.Load().applied.Peers["b"], spectest.AddrPorts("203.0.113.1:1", "192.0.2.1:53")
 		sp.Services = []spec.Service{{Name: "dns", Proto: dpr.UDP, Ports: spectest.Ports(53, 53)}}
 		require.NoError(t, n.Reload(sp))
-		n.engine.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: flowstate.UDPFlow, Peer: "b"}, control.LaterSync, time.Now())
+		n.engine.Control().MergeFlow(dpr.Flow{Proto: dpr.UDP, Client: at[0], Frontend: at[1], State: flowstate.UDPFlow, Peer: "b"}, control.LaterSync, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []reports.ServiceReport{{ID: reports.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
 			require.NoError(t, n.table.Receive(reports.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))

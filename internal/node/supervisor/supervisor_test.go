@@ -124,8 +124,7 @@ func withNode(t *testing.T, m *fakeMachine, sp *spec.Spec, test func(*testing.T,
 
 // whyAloneAfter lets time pass, and returns why the host then serves alone, or nil if it has a router.
 func whyAloneAfter(s *Supervisor, d time.Duration) error {
-	time.Sleep(d)
-	synctest.Wait()
+	synctest.Sleep(d)
 	_, alone := s.CurrentRun()
 	return alone
 }
