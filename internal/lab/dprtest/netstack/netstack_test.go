@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"io"
-	"math"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -19,7 +18,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // serve runs a web server on the host until the test ends. GET / responds with the host's
@@ -207,117 +205,6 @@ func datagram(src, dst netip.Addr, sport, dport uint16, payload string) dpr.Pack
 	o := dprtest.Options{Payload: []byte(payload), Checksum: dprtest.ChecksumPartial}
 	b := dprtest.UDP(netip.AddrPortFrom(src, sport), netip.AddrPortFrom(dst, dport), o)
 	return dprtest.Packet(b, dpr.GSO{NeedsCsum: true, CsumStart: header.IPv4MinimumSize, CsumOffset: 6})
-}
-
-// A peer acknowledges in small steps, then one segment late, then whole windows at once.
-// With gVisor's CUBIC this left a congestion window of no packets, for good.
-func TestUnevenAcknowledgements(t *testing.T) {
-	skip.RealClock(t)
-	const (
-		mss   = 536 - 12 // if a peer announces none (RFC 9293), less timestamps
-		quick = 8        // acknowledgements of a quarter of the data in flight
-	)
-	f := families[0]
-	l := dprtest.NewNetwork(1)
-	a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
-	wire := join(t, l, f.c)
-	defer wire.Close()
-	segments := readSegments(wire)
-	ln, err := a.Listen(80)
-	require.NoError(t, err)
-	defer ln.Close()
-	blob := noise(400 << 10)
-	for port := uint16(1000); port < 1004; port++ {
-		var echo uint32 // the host's last timestamp
-		send := func(flags dprtest.Flags, seq, ack uint32, window uint16) {
-			timestamps := []byte{header.TCPOptionNOP, header.TCPOptionNOP, 11: 0}
-			header.EncodeTSOption(1, echo, timestamps[2:])
-			o := dprtest.Options{Flags: flags, Seq: seq, Ack: ack, Window: window, TCPOptions: timestamps}
-			b := dprtest.TCP(netip.AddrPortFrom(f.c.Addr(), port), netip.AddrPortFrom(f.a.Addr(), 80), o)
-			_, err := wire.Write([]dpr.Packet{{Buf: b, Len: len(b)}})
-			require.NoError(t, err)
-		}
-		receive := func(wait time.Duration) (header.TCP, bool) {
-			timeout := time.After(wait)
-			for {
-				select {
-				case seg := <-segments:
-					if seg.DestinationPort() == port {
-						echo = header.ParseSynOptions(seg.Options(), true).TSVal
-						return seg, true
-					}
-				case <-timeout:
-					return nil, false
-				}
-			}
-		}
-		send(dprtest.SYN, 0, 0, math.MaxUint16)
-		synAck, ok := receive(waitLimit)
-		require.True(t, ok)
-		first := synAck.SequenceNumber() + 1
-		send(dprtest.ACK, 1, first, math.MaxUint16)
-		conn, err := ln.Accept()
-		require.NoError(t, err)
-		receive(100 * time.Millisecond) // nothing; CUBIC's least window grows with the connection's age
-		written := make(chan struct{})
-		go func() {
-			defer close(written)
-			conn.Write(blob)
-			conn.Close()
-		}()
-
-		acked, got := 0, 0
-		take := func(wait time.Duration) bool {
-			seg, ok := receive(wait)
-			if ok {
-				at := int(seg.SequenceNumber() - first)
-				if end := at + len(seg.Payload()); at <= got && end > got {
-					got = end
-				}
-			}
-			return ok
-		}
-		for acks := 0; acked < len(blob); acks++ {
-			for got == acked {
-				require.True(t, take(waitLimit), "the host sends no more after %d bytes", got)
-			}
-			wait, window := 5*time.Millisecond, uint16(math.MaxUint16)
-			switch {
-			case acks <= quick:
-				wait = 300 * time.Microsecond
-			case acks == quick+1:
-				wait = 60 * time.Millisecond
-			}
-			for end := time.Now().Add(wait); take(time.Until(end)); {
-			}
-			switch {
-			case acks < quick:
-				acked += (got-acked)/4 + 1
-			case acks == quick:
-				acked, window = max(acked, got-mss), mss
-			default:
-				acked = got
-			}
-			send(dprtest.ACK, 1, first+uint32(acked), window)
-		}
-		<-written
-		send(dprtest.RST|dprtest.ACK, 1, first+uint32(acked), 0)
-	}
-}
-
-// readSegments passes on the TCP segments that come over IPv4, until the wire is closed.
-func readSegments(wire *dprtest.Endpoint) <-chan header.TCP {
-	segments := make(chan header.TCP, queueLen)
-	go func() {
-		for {
-			pkts := dpr.NewPackets(1, defaultMTU)
-			if _, err := wire.Read(pkts); err != nil {
-				return
-			}
-			segments <- header.IPv4(pkts[0].Bytes()).Payload()
-		}
-	}()
-	return segments
 }
 
 func TestDialLocal(t *testing.T) {

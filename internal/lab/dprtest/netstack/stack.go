@@ -59,11 +59,7 @@ func setUp(s *stack.Stack, c Config, wire *nic) error {
 	return nil
 }
 
-// setTCP configures TCP like Linux where gVisor's defaults differ. Congestion control stays
-// Reno, though. With gVisor's CUBIC, acknowledgements can reduce the window to no packets,
-// and the sender then stops for good, without a timer: after HyStart CUBIC has no maximum
-// to aim at, only its estimate of what Reno would do, which falls as round trips get
-// longer. A busy machine is enough to cause this (google/gvisor#13958).
+// setTCP configures TCP like Linux where gVisor's defaults differ. Congestion control stays Reno.
 func setTCP(s *stack.Stack) error {
 	sack := tcpip.TCPSACKEnabled(true)
 	moderate := tcpip.TCPModerateReceiveBufferOption(true)
