@@ -59,7 +59,7 @@ func setUp(s *stack.Stack, c Config, wire *nic) error {
 	return nil
 }
 
-// setTCP configures TCP like Linux where gVisor's defaults differ. Congestion control stays Reno.
+// setTCP configures TCP like Linux where the tests would notice a difference.
 func setTCP(s *stack.Stack) error {
 	sack := tcpip.TCPSACKEnabled(true)
 	moderate := tcpip.TCPModerateReceiveBufferOption(true)
