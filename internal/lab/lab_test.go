@@ -279,3 +279,19 @@ func namespacesMatching(t *testing.T, pattern string) []string {
 	require.NoError(t, err)
 	return names
 }
+
+// The copy stands for that of a parallel test's child, between its fork and its exec.
+func TestAStoppedServerFreesItsPortDespiteACopy(t *testing.T) {
+	h, err := NewForUntimedTest(t).AddHost("h")
+	require.NoError(t, err)
+	ln, err := h.Listen("tcp", ":80")
+	require.NoError(t, err)
+	copied, err := ln.(*net.TCPListener).File()
+	require.NoError(t, err)
+	defer copied.Close()
+	ServeForTest(t.Context(), t, ln, func(net.Conn) {})()
+
+	next, err := h.Listen("tcp", ":80")
+	require.NoError(t, err)
+	require.NoError(t, next.Close())
+}
