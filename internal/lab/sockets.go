@@ -25,6 +25,15 @@ func control(raw syscall.RawConn, f func(fd int) error) (err error) {
 	return errors.Join(failed, err)
 }
 
+// CloseListener closes a listener, and frees the port of a *net.TCPListener at once. Close alone would not, while a
+// parallel test's child has a copy of the socket between fork and exec.
+func CloseListener(ln net.Listener) (err error) {
+	if _, ok := ln.(*net.TCPListener); ok {
+		err = Control(ln, func(fd int) error { return unix.Shutdown(fd, unix.SHUT_RD) })
+	}
+	return errors.Join(err, ln.Close())
+}
+
 // SetOption sets an option of a socket of package net.
 func SetOption(socket any, level, option, value int) error {
 	return Control(socket, func(fd int) error { return unix.SetsockoptInt(fd, level, option, value) })

@@ -109,23 +109,12 @@ func ServeForTest(ctx context.Context, t TB, ln net.Listener, serve func(net.Con
 		}
 	})
 	stop = func() {
-		closeListener(ln)
+		_ = CloseListener(ln) // fails if it is closed already
 		cancel()
 		serving.Wait()
 	}
 	t.Cleanup(stop)
 	return stop
-}
-
-// closeListener frees the port at once. Close alone would not, while a parallel test's child has a copy of the socket
-// between fork and exec.
-func closeListener(ln net.Listener) {
-	if tcp, ok := ln.(*net.TCPListener); ok {
-		if raw, err := tcp.SyscallConn(); err == nil {
-			_ = raw.Control(func(fd uintptr) { _ = unix.Shutdown(int(fd), unix.SHUT_RD) }) // fails if it is closed already
-		}
-	}
-	ln.Close()
 }
 
 // PinDir returns a path for a router's pinned state, in a BPF file system that is removed when the test

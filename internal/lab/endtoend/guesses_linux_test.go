@@ -160,7 +160,7 @@ func failOverToStalledPeers(s *site) {
 		stop()
 		s.gateway.shell("nft delete table ip lose")
 	}
-	s.stopListening(listeners[0])
+	require.NoError(s.t, lab.CloseListener(listeners[0]))
 	failures := s.countServers(h1, 1)[""] // before any check has noticed
 	if !s.control {
 		h1.awaitLine("status", "h1 gets no new connections", "unhealthy")

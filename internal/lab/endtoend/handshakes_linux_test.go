@@ -370,19 +370,12 @@ func stopServers(s *site) {
 		return n
 	}
 	s.dialMany(h1, 12, (*connection).Close)
-	s.stopListening(listeners[1])
+	require.NoError(s.t, lab.CloseListener(listeners[1]))
 	require.Zero(s.t, countRefusals())
-	s.stopListening(listeners[0])
+	require.NoError(s.t, lab.CloseListener(listeners[0]))
 	require.Equal(s.t, map[bool]int{true: 24}[s.control], countRefusals())
-	s.stopListening(listeners[2])
+	require.NoError(s.t, lab.CloseListener(listeners[2]))
 	require.Equal(s.t, 24, countRefusals())
-}
-
-// stopListening closes a listener. A program that another situation is just starting may have a copy of its socket,
-// which would go on accepting for a moment.
-func (s *site) stopListening(ln net.Listener) {
-	err := lab.Control(ln, func(fd int) error { return syscall.Shutdown(fd, syscall.SHUT_RD) })
-	require.NoError(s.t, errors.Join(err, ln.Close()))
 }
 
 func reusePortsDuringDrain(s *site) {
