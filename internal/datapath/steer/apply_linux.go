@@ -56,13 +56,7 @@ func (d *Device) apply(s State) error {
 	if err := d.writeTables(keepSets); err != nil {
 		return err
 	}
-	// Events count only from now on, or the last changes of an earlier router would look like damage.
-	err := errors.Join(
-		d.nftEvents.Join(unix.NFNLGRP_NFTABLES),
-		d.routeEvents.Join(unix.RTNLGRP_LINK),
-		d.routeEvents.Join(unix.RTNLGRP_TC),
-	)
-	if err != nil {
+	if err := errors.Join(d.routeEvents.Join(unix.RTNLGRP_LINK), d.routeEvents.Join(unix.RTNLGRP_TC)); err != nil {
 		return fmt.Errorf("netlink events: %w", err)
 	}
 	d.applied = true
@@ -128,24 +122,19 @@ func (d *Device) RouteControl() {
 // The arguments of writeTables.
 const keepSets, recreateSets = false, true
 
-// writeTables writes the rules. The sets of a router's tables stay, unless recreate is set.
+// writeTables writes the rules. The sets of a router's tables stay, unless recreate is set or the tables are damaged.
 func (d *Device) writeTables(recreate bool) error {
+	if !recreate {
+		recreate, _ = d.isDamaged() // New rules would hide the damage. In doubt, the flows stay.
+	}
+	d.rules.lacksFlows = d.rules.lacksFlows || recreate
 	var x nft.Transaction
-	var counts [len(families)]int
-	var states [len(families)]tableState
-	lost := recreate
+	var seals [len(families)]nft.Seal
 	for i, f := range families {
-		var err error
-		if states[i], err = f.inspectTable(d.nft); err != nil {
+		state, err := f.inspectTable(d.nft)
+		if err != nil {
 			return wrapNftError(err)
 		}
-		if wasWritten := d.ruleCounts[i] > 0; wasWritten && states[i] != stamped {
-			lost = true
-		}
-	}
-	d.rules.lacksFlows = d.rules.lacksFlows || lost
-	for i, f := range families {
-		state := states[i]
 		t := f.table(&x, tableName)
 		keep := state == stamped && !recreate
 		if state != absent && !keep {
@@ -153,18 +142,23 @@ func (d *Device) writeTables(recreate bool) error {
 		}
 		if keep || d.rules.needs(f) || f.has(d.rules.tunnel.Addr()) {
 			d.rules.write(t)
+			// If the flows are lost just before this transaction, the sentinel stays away to tell of it.
+			if recreate || !d.seals[i].HasRules() {
+				t.AddElements(setFlows, 0, [][]byte{nft.Element(f.sentinelKey())})
+			}
 		}
-		counts[i] = t.RuleCount
+		seals[i] = t.Seal()
 	}
 	d.readLimitedSYNs()
 	if err := x.Commit(d.nft); err != nil {
 		return wrapNftError(err)
 	}
-	if err := writeSpareTable(d.nft); err != nil && d.ruleCounts == [len(families)]int{} {
+	if err := writeSpareTable(d.nft); err != nil && !d.hasRules() {
 		d.log.Warn("if this router dies, servers will miss some resets of their clients: the kernel needs CONFIG_NF_TABLES_NETDEV", "err", err)
 	}
 	clear(d.limited.lastRead[:])
-	d.ruleCounts = counts
+	d.seals = seals
+	_, _ = d.hasBrokenSeal() // The seals learn the tables. Run finds what is wrong already.
 	for i, f := range families {
 		d.familyInUse[i].Store(d.rules.needs(f))
 	}

@@ -82,7 +82,8 @@ func (r *ruleset) writeIngress(t *table) {
 
 	t.AddRule("arriving", t.laterFragment(), nft.GoTo("unclaimed")) // older kernels would take its data for ports
 	r.writeOtherInterfaces(t)
-	t.AddRule("arriving", nft.In(t.tuple(), setFlows), nft.GoTo("claimed"))
+	t.addCountedChain("claimed")
+	t.AddRule("arriving", nft.In(t.tuple(), setFlows), nft.GoTo(chainCounted))
 	t.AddRule("arriving", nft.GoTo("unclaimed"))
 	t.AddRule("unclaimed", isUDP, nft.Jump("client_datagrams"))
 	t.AddRule("unclaimed", t.fragment(), nft.GoTo("fragments"))

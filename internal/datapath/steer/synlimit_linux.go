@@ -47,7 +47,7 @@ func (d *Device) LimitedSYNs() uint64 {
 // readLimitedSYNs adds what the kernel has counted since the last call. The caller holds mu.
 func (d *Device) readLimitedSYNs() {
 	for i, f := range families {
-		if d.released || d.ruleCounts[i] == 0 {
+		if d.released || !d.seals[i].HasRules() {
 			continue
 		}
 		if n := f.readCounter(d.nft, chainLimited); n > d.limited.lastRead[i] {

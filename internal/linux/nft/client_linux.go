@@ -51,12 +51,6 @@ func (c *Client) netlink() *nlconn.Client { return (*nlconn.Client)(c) }
 // Close closes the socket. It also takes nil.
 func (c *Client) Close() { c.netlink().Close() }
 
-// IsForeign reports whether an event is about a change that neither this client nor the kernel has made.
-func (c *Client) IsForeign(event nlconn.Message) bool {
-	const kernel = 0
-	return event.Sender != c.Port && event.Sender != kernel && len(event.Body) >= HeaderLen
-}
-
 // Get asks for a table, or for the object in it that attrs name, and returns one of its attributes.
 func (c *Client) Get(request uint16, table TableID, attribute uint16, attrs ...[]byte) ([]byte, error) {
 	body, err := c.netlink().Get(Kind(request), table.header(), slices.Concat(attrs...))

@@ -48,11 +48,11 @@ func (x *Transaction) send(c *Client, end ...nlconn.Message) error {
 type Table struct {
 	// SetUserData is the user data of the sets that are added.
 	SetUserData []byte
-	// RuleCount is how many rules were added.
-	RuleCount int
 
-	id TableID
-	x  *Transaction
+	id        TableID
+	x         *Transaction
+	ruleCount int
+	hooks     []string // the names of the base chains
 }
 
 // Table returns the means to change a table.
@@ -82,6 +82,7 @@ func (t *Table) AddChain(name string, attrs ...[]byte) {
 // priority, so the router could not start after an upgrade or a rollback. The old chain stays, without rules.
 func (t *Table) AddHook(name string, hook uint32, priority int32, attrs ...[]byte) {
 	attrs = append(attrs, Uint32Attr(unix.NFTA_HOOK_HOOKNUM, hook), Uint32Attr(unix.NFTA_HOOK_PRIORITY, uint32(priority)))
+	t.hooks = append(t.hooks, name)
 	t.AddChain(name, nlconn.String(unix.NFTA_CHAIN_TYPE, "filter"), nlconn.Nested(unix.NFTA_CHAIN_HOOK, attrs...))
 }
 
@@ -97,7 +98,7 @@ func (t *Table) AddRule(chain string, parts ...Match) {
 		}
 		list = append(list, nlconn.Nested(unix.NFTA_LIST_ELEM, b)...)
 	}
-	t.RuleCount++
+	t.ruleCount++
 	t.Queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND,
 		nlconn.String(unix.NFTA_RULE_CHAIN, chain), nlconn.Nested(unix.NFTA_RULE_EXPRESSIONS, list))
 }

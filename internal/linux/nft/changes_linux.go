@@ -1,0 +1,98 @@
+package nft
+
+import (
+	"errors"
+	"hash/fnv"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/linux/nlconn"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
+)
+
+// This file finds changes by asking for them. Nothing may subscribe to NFNLGRP_NFTABLES: while that group has a member
+// in any network namespace, the kernel keeps 8 KB for each element that a transaction changes, until it ends. Reloading a
+// list of 50,000 banned addresses then takes 800 MB.
+
+// Generation returns the ruleset's generation, which each transaction of any program changes. It is never 0. The request
+// takes microseconds, and waits for no other client's transaction.
+func (c *Client) Generation() (uint32, error) {
+	var generation uint32
+	request := []nlconn.Message{{Kind: Kind(unix.NFT_MSG_GETGEN), Body: TableID{}.header()}}
+	err := c.netlink().Exchange(request, nlconn.Lookup, func(_ int, m nlconn.Message) error {
+		if err := m.Err(); err != nil {
+			return err
+		}
+		generation = big.Uint32(nlconn.Find(m.Body[HeaderLen:], unix.NFTA_GEN_ID))
+		return nil
+	})
+	return generation, err
+}
+
+// HasElement reports whether a set exists and has a key.
+func (c *Client) HasElement(table TableID, set string, key []byte) (bool, error) {
+	_, err := c.Get(unix.NFT_MSG_GETSETELEM, table, unix.NFTA_SET_ELEM_LIST_ELEMENTS,
+		nlconn.String(unix.NFTA_SET_ELEM_LIST_SET, set), nlconn.Nested(unix.NFTA_SET_ELEM_LIST_ELEMENTS, Element(key)))
+	return err == nil, syserr.Ignore(err, unix.ENOENT)
+}
+
+// A Seal tells whether a table is still as a transaction has written it, apart from the elements of its sets. It reads
+// nothing of other tables, however large they are.
+type Seal struct {
+	table  TableID
+	hooks  []string
+	rules  int
+	digest uint64 // of the kernel's own encoding, so it is 0 until the table has been read
+}
+
+// Seal returns the seal of a table whose rules the transaction replaces. Call IsIntact right after the commit.
+func (t *Table) Seal() Seal { return Seal{table: t.id, hooks: t.hooks, rules: t.ruleCount} }
+
+// HasRules reports whether the transaction has written any rule.
+func (s *Seal) HasRules() bool { return s.rules > 0 }
+
+// IsIntact reads the table. The first call can only compare the number of rules, and later ones compare all with what
+// that call has found. While the ruleset keeps changing, it may fail with EINTR.
+func (s *Seal) IsIntact(c *Client) (bool, error) {
+	digest, rules, err := s.read(c)
+	if errors.Is(err, unix.ENOENT) || err == nil && rules != s.rules {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	if s.digest == 0 {
+		s.digest = digest
+	}
+	return digest == s.digest, nil
+}
+
+func (s *Seal) read(c *Client) (digest uint64, ruleCount int, err error) {
+	h := fnv.New64a()
+	table, err := c.netlink().Get(Kind(unix.NFT_MSG_GETTABLE), s.table.header())
+	if err != nil {
+		return 0, 0, err
+	}
+	if big.Uint32(nlconn.Find(table[HeaderLen:], unix.NFTA_TABLE_FLAGS)) != 0 { // It is dormant, or has an owner.
+		return 0, 0, unix.ENOENT
+	}
+	h.Write(table[HeaderLen:]) // with its handle, and the number of its chains and sets
+	for _, name := range s.hooks {
+		policy, err := c.Get(unix.NFT_MSG_GETCHAIN, s.table, unix.NFTA_CHAIN_POLICY, nlconn.String(unix.NFTA_CHAIN_NAME, name))
+		if err != nil {
+			return 0, 0, err
+		}
+		h.Write(policy)
+	}
+	rules, err := c.Rules(s.table, "")
+	for _, rule := range rules {
+		h.Write(nlconn.Find(rule[HeaderLen:], unix.NFTA_RULE_CHAIN))
+		for name, attrs := range rule.Expressions {
+			h.Write([]byte(name))
+			if name != "counter" {
+				h.Write(attrs)
+			}
+		}
+	}
+	return h.Sum64(), len(rules), err
+}
