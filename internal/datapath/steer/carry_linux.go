@@ -114,6 +114,13 @@ func (f *family) updateRoutes(operation, client uint32) nft.Match {
 }
 
 // storeRoute writes the address of a route to an offset of the IP header, and corrects the checksums.
+//
+// A card may have summed an arriving packet (CHECKSUM_COMPLETE). The kernel corrects that sum as if the IP header's
+// checksum made up for the new address, and logs "hw csum failure" if the result is wrong. IPv6 has no such checksum, so
+// the flow label takes its place. The label has done its work when a packet has arrived; that of a leaving one must stay.
+//
+// Limit: recent kernels, such as 7.3, leave the label alone. They log that line once, and sum the packets in software.
+// Further writes to the TCP header could mend the sum there, but nft cannot load them from a saved ruleset.
 func (f *family) storeRoute(offset uint32) nft.Match {
 	store := &expr.Payload{
 		OperationType:  expr.PayloadWrite,
@@ -123,10 +130,14 @@ func (f *family) storeRoute(offset uint32) nft.Match {
 		Len:            f.addrLen,
 		CsumFlags:      unix.NFT_PAYLOAD_L4CSUM_PSEUDOHDR,
 	}
-	if f == ipv4 {
-		const checksumOffset = 10
+	const checksumOffset, flowLabelOffset = 10, 2 // the second is that of the label's lower 16 bits
+	switch {
+	case f == ipv4:
 		store.CsumType = expr.CsumTypeInet
 		store.CsumOffset = checksumOffset
+	case offset == f.dst:
+		store.CsumType = expr.CsumTypeInet
+		store.CsumOffset = flowLabelOffset
 	}
 	return nft.Match{store}
 }
