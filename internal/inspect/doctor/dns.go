@@ -19,11 +19,12 @@ import (
 // from NAT or VRRP.
 type Description struct {
 	Time    time.Time      `json:"time"`
-	Has     []netip.Prefix `json:"interface_addrs"` // the addresses of its interfaces
-	Lists   []netip.Addr   `json:"frontends"`       // those of its services, whether it has them or not
-	Targets []netip.Addr   `json:"report_targets"`  // where it sends its reports; none with gossip
-	MTU     map[string]int `json:"mtu_bytes"`       // that of its route to each peer
-	Loss    map[string]int `json:"loss_percent"`    // in percent, for the peers whose paths are lossy
+	Has     []netip.Prefix `json:"interface_addrs"`         // the addresses of its interfaces
+	Lists   []netip.Addr   `json:"frontends"`               // those of its services, whether it has them or not
+	Targets []netip.Addr   `json:"report_targets"`          // where it sends its reports; none with gossip
+	MTU     map[string]int `json:"mtu_bytes"`               // that of its route to each peer
+	Loss    map[string]int `json:"loss_percent"`            // in percent, for the peers whose paths are lossy
+	Refuses []netip.Addr   `json:"refused_addrs,omitempty"` // see status.Status.RefusedAddrs
 
 	Settings []status.CommonSetting   `json:"settings"`
 	DryRuns  map[string]status.DryRun `json:"dry_runs"` // by service, for those that it can serve
@@ -33,6 +34,7 @@ type Description struct {
 func Describe(s *status.Status) Description {
 	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU, Settings: s.Settings.Common}
 	p.Loss = listLoss(s)
+	p.Refuses = s.RefusedAddrs
 	p.DryRuns = make(map[string]status.DryRun)
 	for name, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)

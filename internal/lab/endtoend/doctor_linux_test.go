@@ -84,6 +84,36 @@ func TestDoctorBehindFirewall(t *testing.T) {
 	}, waitLimit, pollInterval)
 }
 
+// A host replies from no address of its default gateway, so that host's paths fail although the network is sound.
+func TestDoctorNamesPeerThatIsGateway(t *testing.T) {
+	logtest.Expect(t, "path-broken", "cannot serve connections")
+	t.Parallel()
+	s := newLAN(t, "a", "b")
+	s.hosts[1].shell("ip route replace default via 10.2.0.1")
+	s.launchRouters()
+	s.hosts[0].awaitFinding("paths", "bad", "10.2.0.1 is the peer's default gateway")
+}
+
+// A rule that overwrites priorities keeps a host from redirecting, and its port is open all the same.
+func TestDoctorNamesRuleThatSetsPriority(t *testing.T) {
+	t.Parallel()
+	s := newLAN(t, "a", "b")
+	a := s.hosts[0]
+	const rules = "nft 'table inet shaper { chain class { tcp dport 80 %s meta priority set 1:10 ; }; " +
+		"chain arriving { type filter hook prerouting priority mangle; jump class; }; }'"
+	a.shell(fmt.Sprintf(rules, ""))
+	a.config["weight"] = "0"
+	s.launchRouters()
+	await(t, "the doctor names the rule", func() (string, bool) {
+		require.Zero(t, s.countRedirects(a, 3, s.hold))
+		out, _ := a.carom("doctor")
+		return out, strings.Contains(out, "chain class of the table shaper sets the priority")
+	})
+
+	a.shell("nft flush table inet shaper; " + fmt.Sprintf(rules, "meta priority != ca80:16"))
+	s.awaitRedirect(a)
+}
+
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
 	logtest.Expect(t, "report-refused")

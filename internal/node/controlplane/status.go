@@ -139,8 +139,28 @@ func (r *Run) Status() status.Status {
 	s.UnbalancedAddrs = sp.ListUnbalancedAddrs(r.parts.Network)
 	s.OmittedInterfaces = r.parts.Network.OmittedInterfaces(st.own.Addrs())
 	s.ReversePathWarning = r.parts.Network.ReversePathWarning(st.own.Addrs())
+	s.RefusedAddrs = r.listRefusedAddrs(s.Members, st.own.Addrs())
 	s.NoStandby, s.Survivor = s.FindObstacle(r.standby.SharesLink)
 	return s
+}
+
+// listRefusedAddrs returns the value for status.Status.RefusedAddrs. own are this host's frontends.
+func (r *Run) listRefusedAddrs(members []reports.Member, own []netip.Addr) []netip.Addr {
+	var frontends []netip.Addr
+	for i := range members {
+		if m := &members[i]; !m.Local {
+			frontends = append(frontends, m.Frontends...)
+		}
+	}
+	slices.SortFunc(frontends, netip.Addr.Compare)
+	allowed, err := r.parts.Network.FilterPeerAddrs(frontends, own)
+	if err != nil {
+		return nil
+	}
+	return slices.DeleteFunc(frontends, func(a netip.Addr) bool {
+		_, isAllowed := slices.BinarySearchFunc(allowed, a, netip.Addr.Compare)
+		return isAllowed || !a.IsGlobalUnicast()
+	})
 }
 
 // describeDryRun returns what this host has measured of a service in a dry run, or nil if the service is not in a dry
