@@ -1,5 +1,5 @@
-# Alerts for Prometheus, which must scrape all hosts as the job "carom". docs/MONITORING.md says what
-# to do about each, under "Alerts".
+# Alerts for Prometheus, which must scrape all hosts as the job "carom", at least every 30 s.
+# docs/MONITORING.md says what to do about each, under "Alerts".
 groups:
   - name: carom
     rules:
@@ -9,6 +9,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the router cannot be scraped"
+      # Only a program that embeds carom serves its metrics without a router.
+      - alert: CaromProgramWithoutRouter
+        expr: carom_router_running == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no router, so it serves all clients that dial it, and no others"
+      # "min" needs all hosts to agree, since a host that is cut off finds each of its peers unreachable.
+      - alert: CaromHostNotTakenOver
+        expr: min by (job, peer) (carom_peer_unreachable) == 1 unless max by (job, peer) (carom_peer_taken_over) == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.peer }} is unreachable, and no host has taken over its addresses, so clients that dial it fail"
       - alert: CaromHostUnreachable
         expr: carom_takeovers > 0
         labels: {severity: critical}
@@ -20,6 +34,17 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the server of {{ $labels.service }} is unhealthy"
+      - alert: CaromClientsRefused
+        expr: increase(carom_flows_decided_total{outcome="refused"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has refused clients of {{ $labels.service }}, since no host could take them"
+      - alert: CaromFirewallUnusable
+        expr: carom_firewall_unusable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot ask its firewall about new clients, and redirects none"
       - alert: CaromPathBroken
         expr: carom_peer_path_ok == 0
         for: 2m

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A fixedRouter has only a status.
@@ -44,4 +45,35 @@ func TestWithoutRouter(t *testing.T) {
 	text := scrape(nil, errors.New("no rights"))
 	require.Contains(t, text, "carom_router_running 0\n")
 	require.NotContains(t, text, "carom_reports_sent_total")
+}
+
+// The alerts tell a host whose clients fail from one that a peer stands in for.
+func TestUnreachablePeers(t *testing.T) {
+	text := scrape(fixedRouter{status: status.Status{
+		Members:             []reports.Member{{ID: "a", Local: true}, {ID: "b"}, {ID: "c"}, {ID: "stopped", State: reports.Down}},
+		PresumedUnreachable: []string{"b"},
+		PresumedDead:        []string{"c"},
+		Takeovers:           []status.Takeover{{Host: "b", By: "d"}},
+	}}, nil)
+	for _, line := range []string{
+		`carom_peer_unreachable{peer="b"} 1`, `carom_peer_taken_over{peer="b"} 1`,
+		`carom_peer_unreachable{peer="c"} 1`, `carom_peer_taken_over{peer="c"} 0`,
+		`carom_peer_unreachable{peer="stopped"} 0`,
+	} {
+		require.Contains(t, text, line+"\n")
+	}
+}
+
+// A host that cannot ask its firewall redirects nothing, so it must not look healthy.
+func TestUnusableFirewall(t *testing.T) {
+	var router fixedRouter
+	in := inspect.New("a", slog.New(slog.DiscardHandler), func() (inspect.Source, error) { return router, nil })
+	require.Contains(t, scrape(router, nil), "carom_firewall_unusable 0\n")
+	_, err := in.Health()
+	require.NoError(t, err)
+
+	router.status.DatapathStats.Firewall.Unusable = "the log's group is taken"
+	require.Contains(t, scrape(router, nil), "carom_firewall_unusable 1\n")
+	_, err = in.Health()
+	require.EqualError(t, err, "the log's group is taken")
 }

@@ -104,6 +104,24 @@ func plots(t *testing.T) map[string]string {
 	return legends
 }
 
+// Each alert fires for its fault, and stays quiet without it.
+func TestAlertRules(t *testing.T) {
+	const folder = "../../../examples/carom/dist/"
+	skip.RealClock(t)
+	promtool := skip.Without(t, "promtool")
+	t.Parallel()
+	out, err := exec.Command(promtool, "test", "rules", folder+"alerts_test.yaml").CombinedOutput()
+	require.NoError(t, err, string(out))
+
+	rules, err := os.ReadFile(folder + "alerts.yaml")
+	require.NoError(t, err)
+	tests, err := os.ReadFile(folder + "alerts_test.yaml")
+	require.NoError(t, err)
+	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllSubmatch(rules, -1) {
+		require.Contains(t, string(tests), string(alert[1]), "each alert has a test")
+	}
+}
+
 // A Prometheus that scrapes a cluster has all metrics for the dashboard and the alerts, and notices when a router
 // has stopped.
 func TestPrometheus(t *testing.T) {
