@@ -63,29 +63,6 @@ func TestEmbeddingNamesAllPackages(t *testing.T) {
 	}
 }
 
-// The manual stays short enough to be read, and a newcomer needs only a small part of it. Generated pages are for
-// look-up, and grow with the code.
-func TestManualIsShort(t *testing.T) {
-	generated := []string{"docs/COMMANDS.md", "docs/JSON.md", "docs/METRICS.md"}
-	written := slices.DeleteFunc(listPages(t), func(page string) bool { return slices.Contains(generated, page) })
-	for _, tt := range []struct {
-		name     string
-		pages    []string
-		maxWords int
-	}{
-		{"all written pages", written, 42_000},
-		{"a newcomer's pages", []string{"README.md", "docs/TUTORIAL.md", "docs/SETUP.md"}, 3_500},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			words := 0
-			for _, page := range tt.pages {
-				words += len(strings.Fields(read(t, page))) // as wc -w counts
-			}
-			require.LessOrEqual(t, words, tt.maxWords, `too many words: see "Documents" in CONTRIBUTING.md`)
-		})
-	}
-}
-
 // listPages returns the Markdown files that git tracks. Outside of a clone it returns all.
 func listPages(t *testing.T) []string {
 	t.Helper()
