@@ -50,10 +50,10 @@ func TestWithoutRouter(t *testing.T) {
 // The alerts tell a host whose clients fail from one that a peer stands in for.
 func TestUnreachablePeers(t *testing.T) {
 	text := scrape(fixedRouter{status: status.Status{
-		Members:             []reports.Member{{ID: "a", Local: true}, {ID: "b"}, {ID: "c"}, {ID: "stopped", State: reports.Down}},
-		PresumedUnreachable: []string{"b"},
-		PresumedDead:        []string{"c"},
-		Takeovers:           []status.Takeover{{Host: "b", By: "d"}},
+		Members:      []reports.Member{{ID: "a", Local: true}, {ID: "b"}, {ID: "c"}, {ID: "stopped", State: reports.Down}},
+		Unanswered:   []string{"b", "c"},
+		PresumedDead: []string{"c", "stopped"},
+		Takeovers:    []status.Takeover{{Host: "b", By: "d"}},
 	}}, nil)
 	for _, line := range []string{
 		`carom_peer_unreachable{peer="b"} 1`, `carom_peer_taken_over{peer="b"} 1`,

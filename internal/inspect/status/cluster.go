@@ -43,6 +43,9 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 				s.SyncSlow = append(s.SyncSlow, p.ID)
 			}
 		}
+		if p.Unanswered {
+			s.Unanswered = append(s.Unanswered, p.ID)
+		}
 		switch p.Presumed {
 		case cluster.Dead:
 			s.PresumedDead = append(s.PresumedDead, p.ID)
