@@ -9,47 +9,6 @@ import (
 	"github.com/vishvananda/netlink"
 )
 
-// An anchor is the reason why an interface is one for clients or peers: the operator has named it, or it has an address.
-// The reason stays, but a card may return under another main name.
-type anchor struct {
-	given         string     // the operator's name for it, or ""
-	addr          netip.Addr // if no name is given
-	clients, node bool
-	last          *netlink.LinkAttrs // of the interface, when it was last found
-}
-
-// followInterfaces finds the interfaces for clients and peers again.
-func (h *Host) followInterfaces() error {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if err := h.cacheOwnAddrs(); err != nil {
-		return err
-	}
-	for i := range h.anchors {
-		switch link, err := h.locate(h.anchors[i]); {
-		case isGone(err): // It is waited for under its last name.
-		case err != nil:
-			return fmt.Errorf("interface %s: %w", h.anchors[i].last.Name, err)
-		case canReceive(link):
-			h.anchors[i].last = link.Attrs()
-		}
-	}
-	return h.assignRoles()
-}
-
-// locate returns an anchor's interface. An address counts only once its interface is gone, since addresses come and go
-// on several interfaces, as with VRRP. The caller holds mu.
-func (h *Host) locate(a anchor) (netlink.Link, error) {
-	if a.given != "" {
-		return h.nl.LinkByName(a.given)
-	}
-	link, err := h.nl.LinkByIndex(a.last.Index)
-	if index, has := h.cache.own[a.addr]; has && isGone(err) {
-		return h.nl.LinkByIndex(index)
-	}
-	return link, err
-}
-
 // assignRoles makes the list of interfaces anew. Those that have lost their role become egress-only. The caller holds
 // mu, and has cached the addresses.
 func (h *Host) assignRoles() error {
@@ -60,6 +19,9 @@ func (h *Host) assignRoles() error {
 	former := h.interfaces
 	h.interfaces = nil
 	for _, a := range h.anchors {
+		if h.isVacated(a) {
+			continue
+		}
 		c := h.addInterface(a.last.Name)
 		c.Clients = c.Clients || a.clients
 		c.Node = c.Node || a.node
@@ -73,15 +35,24 @@ func (h *Host) assignRoles() error {
 	return nil
 }
 
-// findFurtherCards returns the names of the cards on the networks of the anchors' addresses. By default Linux answers ARP
-// for an address on each of them, so its packets may arrive on any. The operator's list is left as it is.
+// findFurtherCards returns the names of the cards on which packets for the anchors' addresses may arrive, too. These are
+// all that have such an address, as both do while it moves. Unless the operator has given a list, they are also the cards
+// on its network, since by default Linux answers ARP on each of them.
 func (h *Host) findFurtherCards() (names []string, _ error) {
-	if len(h.cfg.Interfaces) > 0 {
-		return nil, nil
-	}
 	for _, a := range h.anchors {
-		for _, index := range h.listAnswering(a.addr) {
-			switch link, err := h.cachedLink(index); {
+		var indexes []int
+		if a.clients && len(h.listOnlyHolders(a.addr)) > 1 {
+			indexes = h.cache.holders[a.addr]
+		}
+		if len(h.cfg.Interfaces) == 0 {
+			indexes = slices.Concat(indexes, h.listAnswering(a.addr))
+		}
+		for _, index := range indexes {
+			link, err := h.cachedLink(index)
+			if err == nil {
+				link, err = h.receiverOf(link)
+			}
+			switch {
 			case isGone(err):
 			case err != nil:
 				return nil, fmt.Errorf("interface %d: %w", index, err)

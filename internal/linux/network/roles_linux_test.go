@@ -68,6 +68,81 @@ func TestClientsAreFollowed(t *testing.T) {
 	}
 }
 
+// Each step is followed before the next one. The result names the interfaces for clients, and in brackets the egress-only ones.
+func TestAddressIsFollowed(t *testing.T) {
+	t.Parallel()
+	const (
+		bridge  = "ip link add br0 up type bridge; ip link set pub1 master br0"
+		macvlan = "ip link add mv0 link pub1 up type macvlan"
+		leave   = "ip address flush dev pub1"
+		add     = "ip address add 10.5.0.1/24 dev "
+	)
+	named := []string{"pub1"}
+	for name, tt := range map[string]struct {
+		given []string
+		steps []string
+		want  string
+	}{
+		"to a bridge":                {nil, []string{bridge, leave, add + "br0"}, "br0 eth0"},
+		"to a bridge, but not yet":   {nil, []string{bridge}, "br0 eth0"},
+		"on a bridge and its port":   {nil, []string{bridge, add + "br0"}, "br0 eth0"},
+		"from a bridge that stays":   {nil, []string{bridge, leave, add + "br0", "ip address flush dev br0; ip link set pub1 nomaster", add + "pub1"}, "pub1 eth0 (br0)"},
+		"from a bridge that is gone": {nil, []string{bridge, leave, add + "br0", "ip link del br0", add + "pub1"}, "pub1 eth0"},
+		"to nowhere":                 {nil, []string{macvlan, leave}, "pub1 eth0"},
+		"on both":                    {nil, []string{macvlan, add + "mv0"}, "pub1 eth0 mv0"},
+		"to a macvlan":               {nil, []string{macvlan, add + "mv0", leave}, "mv0 eth0"},
+		"to another card":            {nil, []string{leave, "card pub2 10.5.0.1/24"}, "pub2 eth0 (pub1)"},
+		"a parent keeps an address":  {nil, []string{macvlan, leave, add + "mv0; ip address add 10.6.0.1/24 dev pub1"}, "mv0 eth0 (pub1)"},
+		"from a name to a bridge":    {named, []string{bridge, leave, add + "br0"}, "br0"},
+		"from a name to a macvlan":   {named, []string{macvlan, leave, add + "mv0"}, "mv0"},
+		"back to a name":             {named, []string{macvlan, leave, add + "mv0", "ip link del mv0", add + "pub1"}, "pub1"},
+		"a name keeps an address":    {named, []string{macvlan, leave, add + "mv0; ip address add 10.6.0.1/24 dev pub1"}, "pub1 mv0"},
+		"a virtual one, with VRRP":   {named, []string{add + "lo", macvlan, add + "mv0", leave}, "pub1 (mv0)"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := twoInterfaces(t)
+			h.sh(t, "card pub1 10.5.0.1/24")
+			n := h.openWithFrontend(t, tt.given)
+			for _, step := range tt.steps {
+				h.sh(t, step)
+				require.NoError(t, n.followInterfaces())
+				require.NoError(t, n.findEgressInterfaces())
+			}
+			require.Equal(t, tt.want, describeRoles(t, n))
+		})
+	}
+}
+
+// A router that starts after the move uses the same interface as one that has followed it.
+func TestNamedCardStandsForWhatIsOnTop(t *testing.T) {
+	t.Parallel()
+	for name, create := range map[string]string{
+		"bridge":  "ip link add top up type bridge; ip link set pub1 master top",
+		"macvlan": "ip link add top link pub1 up type macvlan",
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := twoInterfaces(t)
+			h.sh(t, "card pub1 10.5.0.1/24; ip address flush dev pub1; "+create+"; ip address add 10.5.0.1/24 dev top")
+			require.Equal(t, "top", describeRoles(t, h.openWithFrontend(t, []string{"pub1"})))
+		})
+	}
+}
+
+// describeRoles names the interfaces for clients, and in brackets the egress-only ones except eth1.
+func describeRoles(t *testing.T, n *Host) string {
+	view, err := n.View(nil)
+	require.NoError(t, err)
+	var names []string
+	for _, c := range view.Interfaces {
+		if c.Clients {
+			names = append(names, c.Name)
+		} else if c.IsEgressOnly() && c.Name != "eth1" {
+			names = append(names, "("+c.Name+")")
+		}
+	}
+	return strings.Join(names, " ")
+}
+
 func TestAddressWithoutCableIsMissing(t *testing.T) {
 	t.Parallel()
 	h := twoInterfaces(t)
