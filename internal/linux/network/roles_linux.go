@@ -36,8 +36,8 @@ func (h *Host) assignRoles() error {
 }
 
 // findFurtherCards returns the names of the cards on which packets for the anchors' addresses may arrive, too. These are
-// all that have such an address, as both do while it moves. Unless the operator has given a list, they are also the cards
-// on its network, since by default Linux answers ARP on each of them.
+// all that have such an address, as both do while it moves. By default Linux also answers ARP on each card on the address's
+// network, and on the parent of a macvlan. These count unless the operator's list leaves them out.
 func (h *Host) findFurtherCards() (names []string, _ error) {
 	for _, a := range h.anchors {
 		var indexes []int
@@ -46,6 +46,9 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 		}
 		if len(h.cfg.Interfaces) == 0 {
 			indexes = slices.Concat(indexes, h.listAnswering(a.addr))
+		}
+		if parent := h.findAnsweringParent(a); parent != 0 {
+			indexes = slices.Concat(indexes, []int{parent})
 		}
 		for _, index := range indexes {
 			link, err := h.cachedLink(index)
@@ -62,6 +65,23 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 		}
 	}
 	return names, nil
+}
+
+// findAnsweringParent returns the index of the card below an anchor's macvlan, if clients may arrive there, or else 0.
+func (h *Host) findAnsweringParent(a anchor) int {
+	link, err := h.cachedLink(a.last.Index)
+	if err != nil || link.Type() != "macvlan" || !a.clients || !a.addr.Is4() {
+		return 0
+	}
+	parent, err := h.cachedLink(parentOf(link))
+	if err != nil || slices.Equal(parent.Attrs().HardwareAddr, link.Attrs().HardwareAddr) { // Both would see the same packets.
+		return 0
+	}
+	isNamed := func(other anchor) bool { return other.given != "" && other.last.Index == parentOf(link) }
+	if len(h.cfg.Interfaces) > 0 && !slices.ContainsFunc(h.anchors, isNamed) {
+		return 0
+	}
+	return parentOf(link)
 }
 
 // listAnswering returns the indexes of the interfaces that have another address of an IPv4 address's network. IPv6 answers

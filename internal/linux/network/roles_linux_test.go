@@ -90,11 +90,12 @@ func TestAddressIsFollowed(t *testing.T) {
 		"from a bridge that is gone": {nil, []string{bridge, leave, add + "br0", "ip link del br0", add + "pub1"}, "pub1 eth0"},
 		"to nowhere":                 {nil, []string{macvlan, leave}, "pub1 eth0"},
 		"on both":                    {nil, []string{macvlan, add + "mv0"}, "pub1 eth0 mv0"},
-		"to a macvlan":               {nil, []string{macvlan, add + "mv0", leave}, "mv0 eth0"},
+		"to a macvlan":               {nil, []string{macvlan, add + "mv0", leave}, "mv0 eth0 pub1"},
+		"to a macvlan with its MAC":  {nil, []string{macvlan + " mode passthru", leave, add + "mv0"}, "mv0 eth0"},
 		"to another card":            {nil, []string{leave, "card pub2 10.5.0.1/24"}, "pub2 eth0 (pub1)"},
-		"a parent keeps an address":  {nil, []string{macvlan, leave, add + "mv0; ip address add 10.6.0.1/24 dev pub1"}, "mv0 eth0 (pub1)"},
+		"a parent keeps an address":  {nil, []string{macvlan, leave, add + "mv0; ip address add 10.6.0.1/24 dev pub1"}, "mv0 eth0 pub1"},
 		"from a name to a bridge":    {named, []string{bridge, leave, add + "br0"}, "br0"},
-		"from a name to a macvlan":   {named, []string{macvlan, leave, add + "mv0"}, "mv0"},
+		"from a name to a macvlan":   {named, []string{macvlan, leave, add + "mv0"}, "mv0 pub1"},
 		"back to a name":             {named, []string{macvlan, leave, add + "mv0", "ip link del mv0", add + "pub1"}, "pub1"},
 		"a name keeps an address":    {named, []string{macvlan, leave, add + "mv0; ip address add 10.6.0.1/24 dev pub1"}, "pub1 mv0"},
 		"a virtual one, with VRRP":   {named, []string{add + "lo", macvlan, add + "mv0", leave}, "pub1 (mv0)"},
@@ -116,14 +117,14 @@ func TestAddressIsFollowed(t *testing.T) {
 // A router that starts after the move uses the same interface as one that has followed it.
 func TestNamedCardStandsForWhatIsOnTop(t *testing.T) {
 	t.Parallel()
-	for name, create := range map[string]string{
-		"bridge":  "ip link add top up type bridge; ip link set pub1 master top",
-		"macvlan": "ip link add top link pub1 up type macvlan",
+	for name, tt := range map[string]struct{ create, want string }{
+		"bridge":  {"ip link add top up type bridge; ip link set pub1 master top", "top"},
+		"macvlan": {"ip link add top link pub1 up type macvlan", "top pub1"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := twoInterfaces(t)
-			h.sh(t, "card pub1 10.5.0.1/24; ip address flush dev pub1; "+create+"; ip address add 10.5.0.1/24 dev top")
-			require.Equal(t, "top", describeRoles(t, h.openWithFrontend(t, []string{"pub1"})))
+			h.sh(t, "card pub1 10.5.0.1/24; ip address flush dev pub1; "+tt.create+"; ip address add 10.5.0.1/24 dev top")
+			require.Equal(t, tt.want, describeRoles(t, h.openWithFrontend(t, []string{"pub1"})))
 		})
 	}
 }
