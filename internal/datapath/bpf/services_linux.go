@@ -1,14 +1,18 @@
 package bpf
 
 import (
+	"errors"
 	"math"
 	"net"
 	"net/netip"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/batchsize"
+	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
@@ -57,6 +61,7 @@ func (progs *programs) setServices(services []dpr.Service, holds map[datapathAdd
 // putServices makes the map of services equal to want, after filling in what follows from their addresses.
 func (progs *programs) putServices(want map[datapathEndpoint]datapathService) error {
 	facts := map[datapathAddr]datapathService{} // an address may have thousands of ports
+	vacated := map[uint32]bool{}
 	for e, s := range want {
 		f, known := facts[e.Addr]
 		if !known {
@@ -70,8 +75,32 @@ func (progs *programs) putServices(want map[datapathEndpoint]datapathService) er
 		s.Gateway = f.Gateway
 		s.Netmask = f.Netmask
 		want[e] = s
+		if was := progs.services[e].Ifindex; was != 0 && was != s.Ifindex {
+			vacated[was] = true
+		}
 	}
-	return reconcile(progs.objects.Services, progs.services, want)
+	return errors.Join(reconcile(progs.objects.Services, progs.services, want), progs.forgetArrivalsBy(vacated))
+}
+
+// forgetArrivalsBy makes the relayed replies of the flows that came by some interfaces leave by their service's interface.
+// One that is gone, or has lost its address, no longer leads to the clients.
+func (progs *programs) forgetArrivalsBy(indexes map[uint32]bool) (err error) {
+	if len(indexes) == 0 {
+		return nil
+	}
+	const batch = 4096*batchsize.Normal + minMapBatch*batchsize.Tiny
+	keys := make([]datapathFlowKey, batch)
+	values := make([]uint32, batch)
+	for cursor := new(ebpf.MapBatchCursor); err == nil; {
+		var n int
+		n, err = progs.objects.Arrivals.BatchLookup(cursor, keys, values, nil)
+		for i := range n {
+			if indexes[values[i]] && keys[i].Protocol != heldTCP {
+				_ = progs.objects.Arrivals.Delete(&keys[i]) // The kernel may have evicted it.
+			}
+		}
+	}
+	return syserr.Ignore(err, ebpf.ErrKeyNotExist)
 }
 
 // describeAddr returns the fields of a service that follow from its address. The clients of a peer's address
