@@ -40,6 +40,7 @@ var situations = []situation{
 	ownDatagrams,
 	ownDatagramsAlone,
 	olderStream,
+	movingAddress,
 	{
 		// Each host is the next hop of a route, as with Calico or flannel's host-gw.
 		name: "pod-route",
