@@ -42,7 +42,9 @@ func (h *Host) followInterfaces() error {
 		}
 	}
 	for _, a := range frontends {
-		h.anchorFrontend(a)
+		if err := h.anchorFrontend(a); err != nil {
+			return err
+		}
 	}
 	return h.assignRoles()
 }
@@ -53,13 +55,18 @@ func (h *Host) locate(a anchor) (netlink.Link, error) {
 	if a.given != "" {
 		return h.nl.LinkByName(a.given)
 	}
+	holders, err := h.listOnlyHolders(a.addr)
+	if err != nil {
+		return nil, err
+	}
 	link, err := h.nl.LinkByIndex(a.last.Index)
-	holders := h.listOnlyHolders(a.addr)
 	switch {
 	case slices.Contains(h.cache.holders[a.addr], a.last.Index):
 	case len(holders) > 0 && (isCard(holders[0]) || isGone(err)):
 		return holders[0], nil
-	case !h.hasAddrs(a.last.Index): // The address may be on a dummy, and the default route elsewhere by now.
+	case a.origin != "" && isGone(err):
+		return h.nl.LinkByName(a.origin)
+	case len(h.cache.holders[a.addr]) == 1 && !h.hasAddrs(a.last.Index): // For a dummy's address, the default route decides.
 		if successor, err := h.interfaceOf(a.addr, h.cache.own); err == nil && isCard(successor) {
 			return successor, nil
 		}
@@ -69,12 +76,12 @@ func (h *Host) locate(a anchor) (netlink.Link, error) {
 
 // listOnlyHolders returns the interfaces that have an address, or none if it is virtual. Such an address stays on lo or a
 // dummy, while VRRP adds it to other interfaces and takes it away. The caller holds mu, and has cached the addresses.
-func (h *Host) listOnlyHolders(a netip.Addr) []netlink.Link {
-	links := h.holdersOf(a)
+func (h *Host) listOnlyHolders(a netip.Addr) ([]netlink.Link, error) {
+	links, err := h.holdersOf(a)
 	if slices.ContainsFunc(links, func(link netlink.Link) bool { return !canReceive(link) }) {
-		return nil
+		return nil, err
 	}
-	return links
+	return links, err
 }
 
 // receiverOf returns the interface on which the stack sees the packets that arrive by one. For a port of a bridge or a
@@ -96,21 +103,26 @@ func (h *Host) receiverOf(link netlink.Link) (netlink.Link, error) {
 // anchorFrontend makes the router follow an address that is on an interface for clients: one that the operator has named,
 // or one to which a reload has added a service. A card without addresses, whose packets are all for the macvlan or VLAN on
 // top of it, counts as having theirs. The caller holds mu, and has cached the addresses.
-func (h *Host) anchorFrontend(addr netip.Addr) {
+func (h *Host) anchorFrontend(addr netip.Addr) error {
 	addr = interfaceAddr(addr, h.cfg.Node)
 	if slices.ContainsFunc(h.anchors, func(a anchor) bool { return a.addr == addr && a.clients }) {
-		return
+		return nil
 	}
-	for _, holder := range h.listOnlyHolders(addr) {
+	holders, err := h.listOnlyHolders(addr)
+	if err != nil {
+		return err
+	}
+	for _, holder := range holders {
 		i := slices.IndexFunc(h.anchors, func(a anchor) bool {
 			isBareParent := parentOf(holder) == a.last.Index && !h.hasAddrs(a.last.Index)
 			return a.clients && (a.last.Index == holder.Attrs().Index || isBareParent)
 		})
 		if i >= 0 {
 			h.anchors = append(h.anchors, anchor{addr: addr, origin: h.anchors[i].given, clients: true, last: holder.Attrs()})
-			return
+			break
 		}
 	}
+	return nil
 }
 
 // isVacated reports whether a named interface has lost all its addresses, and the router has followed one of them. The

@@ -40,15 +40,25 @@ func (h *Host) assignRoles() error {
 // network, and on the parent of a macvlan. These count unless the operator's list leaves them out.
 func (h *Host) findFurtherCards() (names []string, _ error) {
 	for _, a := range h.anchors {
+		if !a.clients {
+			continue
+		}
+		holders, err := h.listOnlyHolders(a.addr)
+		if err != nil {
+			return nil, err
+		}
 		var indexes []int
-		if a.clients && len(h.listOnlyHolders(a.addr)) > 1 {
-			indexes = h.cache.holders[a.addr]
-		}
 		if len(h.cfg.Interfaces) == 0 {
-			indexes = slices.Concat(indexes, h.listAnswering(a.addr))
+			indexes = h.listAnswering(a.addr)
 		}
-		if parent := h.findAnsweringParent(a); parent != 0 {
-			indexes = slices.Concat(indexes, []int{parent})
+		for _, holder := range holders {
+			indexes = append(indexes, holder.Attrs().Index)
+			switch answers, err := h.parentAnswers(holder); {
+			case err != nil && !isGone(err):
+				return nil, fmt.Errorf("parent of %s: %w", holder.Attrs().Name, err)
+			case answers && a.addr.Is4():
+				indexes = append(indexes, parentOf(holder))
+			}
 		}
 		for _, index := range indexes {
 			link, err := h.cachedLink(index)
@@ -67,21 +77,16 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 	return names, nil
 }
 
-// findAnsweringParent returns the index of the card below an anchor's macvlan, if clients may arrive there, or else 0.
-func (h *Host) findAnsweringParent(a anchor) int {
-	link, err := h.cachedLink(a.last.Index)
-	if err != nil || link.Type() != "macvlan" || !a.clients || !a.addr.Is4() {
-		return 0
+// parentAnswers reports whether an interface is a macvlan whose clients may arrive on its parent instead.
+func (h *Host) parentAnswers(link netlink.Link) (bool, error) {
+	isParent := func(a anchor) bool { return a.given != "" && a.last.Index == parentOf(link) }
+	isOmitted := len(h.cfg.Interfaces) > 0 && !slices.ContainsFunc(h.anchors, isParent)
+	if link.Type() != "macvlan" || parentOf(link) == 0 || isOmitted {
+		return false, nil
 	}
 	parent, err := h.cachedLink(parentOf(link))
-	if err != nil || slices.Equal(parent.Attrs().HardwareAddr, link.Attrs().HardwareAddr) { // Both would see the same packets.
-		return 0
-	}
-	isNamed := func(other anchor) bool { return other.given != "" && other.last.Index == parentOf(link) }
-	if len(h.cfg.Interfaces) > 0 && !slices.ContainsFunc(h.anchors, isNamed) {
-		return 0
-	}
-	return parentOf(link)
+	// With the same MAC address, both would see the same packets.
+	return err == nil && !slices.Equal(parent.Attrs().HardwareAddr, link.Attrs().HardwareAddr), err
 }
 
 // listAnswering returns the indexes of the interfaces that have another address of an IPv4 address's network. IPv6 answers
