@@ -14,7 +14,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/expiry"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
@@ -176,4 +178,9 @@ func TestPatrolFollowsTraffic(t *testing.T) {
 	later = later.Add(carriedMemory)
 	p.noteCount(1, later)
 	require.Equal(t, maxPatrolPause, p.pause(later), "that connection is idle")
+
+	p.noteLease(flowstate.UDPFlow)
+	p.followLeases(expiry.UDPTimeouts{New: time.Second, Flow: time.Hour})
+	require.Equal(t, leasedPatrolPause, p.pause(later), "a UDP session is silent")
+	require.Equal(t, maxPatrolPause, p.pause(later.Add(2*time.Hour)), "that session has expired")
 }

@@ -8,7 +8,9 @@ import (
 	"github.com/google/nftables/expr"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/expiry"
 	"github.com/carom-dpr/carom/internal/linux/nft"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
@@ -22,6 +24,9 @@ const (
 	minPatrolPause = 4 * time.Millisecond
 	// silencePerPause makes the pauses grow with the time since the last such packet.
 	silencePerPause = 4
+	// leasedPatrolPause is the longest pause while a UDP flow is claimed. Unlike a segment, a datagram does not wait for a
+	// repair, but reaches the wrong server.
+	leasedPatrolPause = 10 * time.Millisecond
 	// carriedPatrolPause is the longest pause while claimed flows are in use, whose segments need not reach the TUN. It lets
 	// a repair end before TCP's first retransmission, which comes after 200 ms.
 	carriedPatrolPause = cadence.Period / 2
@@ -42,17 +47,20 @@ func (t *table) addCountedChain(next string) {
 // A patrol knows how recent the clients' packets are.
 type patrol struct {
 	epoch    time.Time
-	lastRead atomic.Int64  // when the TUN last yielded a client's or a server's packet, since epoch
-	resumed  chan struct{} // tells Run that such a packet has ended a silence
+	lastRead atomic.Int64 // when the TUN last yielded a client's or a server's packet, since epoch
+	// When a UDP flow last got a lease, since epoch: for the timeout of new flows, and for that of sessions.
+	lastNewLease, lastSessionLease atomic.Int64
+	resumed                        chan struct{} // tells Run that such a packet has ended a silence
 
 	// The rest belongs to Run.
-	counted   uint64
-	countedAt time.Time // when that number last changed
+	leasedUntil time.Time
+	counted     uint64
+	countedAt   time.Time // when that number last changed
 }
 
 func newPatrol() *patrol {
-	longAgo := time.Now().Add(-silencePerPause * maxPatrolPause)
-	return &patrol{epoch: longAgo, resumed: make(chan struct{}, 1)}
+	const longAgo = 365 * 24 * time.Hour // more than any timeout
+	return &patrol{epoch: time.Now().Add(-longAgo), resumed: make(chan struct{}, 1)}
 }
 
 // noteRead is given what the TUN has yielded.
@@ -79,11 +87,28 @@ func isTraffic(p dpr.Packet) bool {
 // pause returns the time until the next look.
 func (p *patrol) pause(now time.Time) time.Duration {
 	longest := maxPatrolPause
-	if now.Sub(p.countedAt) < carriedMemory {
+	switch {
+	case now.Before(p.leasedUntil):
+		longest = leasedPatrolPause
+	case now.Sub(p.countedAt) < carriedMemory:
 		longest = carriedPatrolPause
 	}
 	silence := now.Sub(p.epoch) - time.Duration(p.lastRead.Load())
 	return min(max(silence/silencePerPause, minPatrolPause), longest)
+}
+
+// noteLease is called when a UDP flow gets a lease.
+func (p *patrol) noteLease(state flowstate.State) {
+	last := &p.lastNewLease
+	if state == flowstate.UDPFlow {
+		last = &p.lastSessionLease
+	}
+	last.Store(int64(time.Since(p.epoch)))
+}
+
+// followLeases works out when the last lease ends.
+func (p *patrol) followLeases(timeouts expiry.UDPTimeouts) {
+	p.leasedUntil = p.epoch.Add(max(time.Duration(p.lastNewLease.Load())+timeouts.New, time.Duration(p.lastSessionLease.Load())+timeouts.Flow))
 }
 
 // noteCount is given the sum of the counters of chainCounted.
