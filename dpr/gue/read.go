@@ -16,12 +16,15 @@ import (
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 	for n == 0 && len(pkts) > 0 {
 		if len(u.unread) == 0 || u.closed.Load() { // a closed socket supplies the error
-			u.unread, err = u.socket.receive()
+			u.unread, u.isDrained, err = u.socket.receive()
 			if err != nil {
 				return 0, u.wrapError("read", err)
 			}
 		}
 		n = u.unpack(pkts)
+	}
+	for i := range n {
+		pkts[i].Drained = u.isDrained && len(u.unread) == 0
 	}
 	return n, nil
 }

@@ -32,8 +32,8 @@ func (m *bundle) countDatagrams() int {
 
 // A socket is a Conn that takes batches. One goroutine receives while another one sends.
 type socket interface {
-	// receive waits for bundles. They are valid until the next call.
-	receive() ([]bundle, error)
+	// receive waits for bundles. They are valid until the next call. isDrained says that it has found no more.
+	receive() (_ []bundle, isDrained bool, _ error)
 	// send sends bundles from the front, and returns how many. If it is none, the first one failed.
 	send([]bundle) int
 	// allowFragments says whether the system may fragment the next bundles. If not, it sends all that fit the
@@ -54,13 +54,13 @@ func newPlainSocket(conn Conn) *plainSocket {
 
 func (s *plainSocket) allowFragments(bool) {}
 
-func (s *plainSocket) receive() ([]bundle, error) {
+func (s *plainSocket) receive() (_ []bundle, isDrained bool, _ error) {
 	n, from, err := s.conn.ReadFromUDPAddrPort(s.buf)
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 	s.in[0] = bundle{b: s.buf[:n], addr: from}
-	return s.in[:], nil
+	return s.in[:], false, nil
 }
 
 func (s *plainSocket) send(msgs []bundle) int {
