@@ -188,6 +188,7 @@ func (c *components) init(mux *http.ServeMux) (err error) {
 		Send:      c.parts.Datapath.SendProbe,
 		Log:       log,
 		Completed: c.engine.Control().Evidence.CompletedHandshakes,
+		IsBehind:  c.engine.Control().IsBehind,
 	})
 	c.table = reports.NewTable(reports.TableConfig{
 		Period:       c.firstSpec.Period,
