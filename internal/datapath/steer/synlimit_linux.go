@@ -60,11 +60,11 @@ func (d *Device) readLimitedSYNs() {
 // readCounter returns the packets of the counter with which a chain begins. It returns 0 if the table is damaged, which
 // Run repairs and reports.
 func (f *family) readCounter(c *nft.Client, chain string) uint64 {
-	rules, err := c.Rules(f.tableID(tableName), chain)
-	if err != nil || len(rules) == 0 {
+	rule, err := c.FirstRule(f.tableID(tableName), chain)
+	if err != nil || rule == nil {
 		return 0
 	}
-	counter := nlconn.Find(rules[0][nft.HeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
+	counter := nlconn.Find(rule[nft.HeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
 	packets := nlconn.Find(counter, unix.NFTA_COUNTER_PACKETS)
 	if len(packets) != 8 {
 		return 0

@@ -119,6 +119,15 @@ func (c *Client) Rules(table TableID, chain string) ([]Rule, error) {
 	return list[Rule](c, unix.NFT_MSG_GETRULE, table, only)
 }
 
+// FirstRule returns the first rule of a short chain, or nil. It is cheaper than Rules.
+func (c *Client) FirstRule(table TableID, chain string) (Rule, error) {
+	rules, err := c.netlink().Dump(nlconn.Lookup, Kind(unix.NFT_MSG_GETRULE), table.header(), nlconn.String(unix.NFTA_RULE_CHAIN, chain))
+	if len(rules) == 0 {
+		return nil, err
+	}
+	return rules[0], err
+}
+
 // Expressions yields the name and the attributes of each of the rule's expressions.
 func (r Rule) Expressions(yield func(name string, attrs []byte) bool) {
 	for _, e := range nlconn.Attrs(nlconn.Find(r[HeaderLen:], unix.NFTA_RULE_EXPRESSIONS)) {
