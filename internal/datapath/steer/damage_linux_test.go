@@ -174,13 +174,13 @@ func TestPatrolFollowsTraffic(t *testing.T) {
 
 	later := last.Add(time.Minute)
 	p.noteCount(1, later)
-	require.Equal(t, carriedPatrolPause, p.pause(later), "the kernel carries a connection")
+	require.Equal(t, claimedPatrolPause, p.pause(later), "the kernel carries a connection")
 	later = later.Add(carriedMemory)
 	p.noteCount(1, later)
 	require.Equal(t, maxPatrolPause, p.pause(later), "that connection is idle")
 
 	p.noteLease(flowstate.UDPFlow)
 	p.followLeases(expiry.UDPTimeouts{New: time.Second, Flow: time.Hour})
-	require.Equal(t, leasedPatrolPause, p.pause(later), "a UDP session is silent")
+	require.Equal(t, claimedPatrolPause, p.pause(later), "a UDP session is silent")
 	require.Equal(t, maxPatrolPause, p.pause(later.Add(2*time.Hour)), "that session has expired")
 }

@@ -24,12 +24,9 @@ const (
 	minPatrolPause = 4 * time.Millisecond
 	// silencePerPause makes the pauses grow with the time since the last such packet.
 	silencePerPause = 4
-	// leasedPatrolPause is the longest pause while a UDP flow is claimed. Unlike a segment, a datagram does not wait for a
-	// repair, but reaches the wrong server.
-	leasedPatrolPause = 10 * time.Millisecond
-	// carriedPatrolPause is the longest pause while claimed flows are in use, whose segments need not reach the TUN. It lets
-	// a repair end before TCP's first retransmission, which comes after 200 ms.
-	carriedPatrolPause = cadence.Period / 2
+	// claimedPatrolPause is the longest pause while claimed flows are in use, whose packets need not reach the TUN. Until
+	// the repair, a datagram reaches the wrong server, and a segment is lost.
+	claimedPatrolPause = 10 * time.Millisecond
 	// carriedMemory is how long claimed flows count as in use after a packet.
 	carriedMemory = 5 * time.Second
 	// maxPatrolPause ends only if the heartbeats have.
@@ -87,11 +84,8 @@ func isTraffic(p dpr.Packet) bool {
 // pause returns the time until the next look.
 func (p *patrol) pause(now time.Time) time.Duration {
 	longest := maxPatrolPause
-	switch {
-	case now.Before(p.leasedUntil):
-		longest = leasedPatrolPause
-	case now.Sub(p.countedAt) < carriedMemory:
-		longest = carriedPatrolPause
+	if now.Before(p.leasedUntil) || now.Sub(p.countedAt) < carriedMemory {
+		longest = claimedPatrolPause
 	}
 	silence := now.Sub(p.epoch) - time.Duration(p.lastRead.Load())
 	return min(max(silence/silencePerPause, minPatrolPause), longest)
