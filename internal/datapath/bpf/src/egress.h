@@ -126,6 +126,29 @@ VERIFIED_ALONE int translate_reply(struct __sk_buff *skb, struct packet *p)
 	return route_reply(skb, p, &outer, relay);
 }
 
+/* resets_redirected_flow tells whether a packet is this host's own reset of a connection that a peer serves. The stack
+ * sends one if a segment has come by an interface without the program ingress, such as a macvlan that has just got the
+ * address. That reset still passes the card below. */
+VERIFIED_ALONE int resets_redirected_flow(struct __sk_buff *skb, struct packet *p)
+{
+	struct flow_key k;
+	struct flow *f;
+	struct peer *to;
+
+	if (!p || !p->tcp.rst || p->tcp.ack || skb->ingress_ifindex)
+		return 0;
+	k = reverse_key(&p->flow);
+	f = lookup_flow(&k);
+	if (!f || !f->peer)
+		return 0;
+	/* Once the peer is gone, the reset is wanted; see forward_to_peer. */
+	to = lookup_by_copy(&peers, &f->peer);
+	if (!to || to->mode == MODE_NONE)
+		return 0;
+	/* So is that of a connection which this host serves under the same inner tuple. */
+	return !bpf_map_lookup_elem(&nat_entries, &k);
+}
+
 /* egress gives the replies of this host's servers their outer tuple. */
 SEC("tc")
 int egress(struct __sk_buff *skb)
@@ -144,5 +167,7 @@ int egress(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	if (usurps_tunnel(skb, &p))
 		return drop(STAT_TUNNEL_PORT);
+	if (resets_redirected_flow(skb, &p))
+		return drop(STAT_HELD);
 	return translate_reply(skb, &p);
 }
