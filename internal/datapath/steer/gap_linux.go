@@ -2,6 +2,8 @@ package steer
 
 import (
 	"math"
+	"net/netip"
+	"slices"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
@@ -14,17 +16,19 @@ import (
 // gapTable must keep its name, since a router of another release may have to remove it.
 const gapTable = "carom_gap"
 
-// HoldReplies drops what the services send by some interfaces, which need not exist, in the calling thread's network
-// namespace. It is for the BPF datapath: an interface that is made anew has no programs at first, so a reply would leave
-// untranslated, and the kernel would reset the connections that peers serve.
+// HoldReplies drops what the services send by some interfaces, which need not exist, or from some addresses, in the calling
+// thread's network namespace. An interface that is made anew, or to which an address moves, has none of the router's
+// programs and filters at first. So a reply would leave untranslated, and the kernel would reset the connections that
+// peers serve.
 //
-// A call replaces the last one's hold, and one without interfaces ends it. It also ends after 30 s, in case the router
-// has died.
+// A call replaces the last one's hold, and one with neither interfaces nor addresses ends it. It also ends after 30 s, in
+// case the router has died.
 //
-// Limit: if an interface is made anew before the router has noticed that it was gone, redirected connections may break.
-func HoldReplies(interfaces []string, services []dpr.Service) error {
+// Limit: if an interface or an address is back before the router has noticed that it was gone, redirected connections may
+// break.
+func HoldReplies(interfaces []string, addrs []netip.Addr, services []dpr.Service) error {
 	return withNftables(func(c *nft.Client) error {
-		if len(interfaces) == 0 {
+		if len(interfaces) == 0 && len(addrs) == 0 {
 			return bothFamilies.removeTable(c, gapTable)
 		}
 		const chain, setLease = "postrouting", "lease"
@@ -36,9 +40,20 @@ func HoldReplies(interfaces []string, services []dpr.Service) error {
 		t.AddElements(setLease, id, [][]byte{nft.Element([]byte{unix.IPPROTO_TCP}), nft.Element([]byte{unix.IPPROTO_UDP})})
 		t.AddHook(chain, unix.NF_INET_POST_ROUTING, math.MaxInt32-2)
 		t.AddRule(chain, nft.MarkIs(Mark), nft.Accept)
+		var held []nft.Match
 		for _, name := range interfaces {
+			held = append(held, nft.LeavesBy(name))
+		}
+		for _, a := range addrs {
+			f := ipv6
+			if a.Is4() {
+				f = ipv4
+			}
+			held = append(held, slices.Concat(nft.Is(nft.Meta(expr.MetaKeyNFPROTO), f.id), nft.Is(nft.IPHeader(f.src, f.addrLen), a.AsSlice()...)))
+		}
+		for _, isHeld := range held {
 			for _, s := range services {
-				t.AddRule(chain, nft.LeavesBy(name), nft.Protocol(byte(s.Proto)), fromPortOf(s), nft.In(nft.Meta(expr.MetaKeyL4PROTO), setLease), nft.Drop)
+				t.AddRule(chain, isHeld, nft.Protocol(byte(s.Proto)), fromPortOf(s), nft.In(nft.Meta(expr.MetaKeyL4PROTO), setLease), nft.Drop)
 			}
 		}
 		return wrapNftError(x.Commit(c))

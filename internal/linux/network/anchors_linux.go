@@ -15,6 +15,7 @@ type anchor struct {
 	addr          netip.Addr // if no name is given
 	origin        string     // the given name of the interface on which addr was found, or ""
 	clients, node bool
+	isAway        bool               // addr was on no interface at the last look
 	last          *netlink.LinkAttrs // of the interface, when it was last found
 }
 
@@ -29,6 +30,7 @@ func (h *Host) followInterfaces() error {
 		return err
 	}
 	for i := range h.anchors {
+		h.anchors[i].isAway = h.anchors[i].given == "" && len(h.cache.holders[h.anchors[i].addr]) == 0
 		link, err := h.locate(h.anchors[i])
 		if err == nil {
 			link, err = h.receiverOf(link)

@@ -19,14 +19,14 @@ func TestWhichNotificationsAreRelevant(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	n, peer := h.open(t, "192.0.2.1"), ips("192.0.2.2")[0]
 	n.setWatching(true)
-	linkDeleted := make(chan struct{}, 1)
+	urgent := make(chan struct{}, 1)
 	// concerns makes a change, and reports whether its first notification in a group concerns the router.
 	concerns := func(group uint, change func()) bool {
 		var notifications *nl.NetlinkSocket
 		require.NoError(t, h.Do(func() (err error) { notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, group); return err }))
 		defer notifications.Close()
 		change()
-		relevant, err := n.receiveNotifications(notifications, linkDeleted)
+		relevant, err := n.receiveNotifications(notifications, urgent)
 		require.NoError(t, err)
 		return relevant
 	}
@@ -52,14 +52,16 @@ func TestWhichNotificationsAreRelevant(t *testing.T) {
 	require.Empty(t, n.MissingAddrs(ips("192.0.2.1")))
 	require.True(t, concerns(unix.RTNLGRP_IPV4_IFADDR, func() { h.change(t, (*netlink.Handle).AddrDel, "192.0.2.1/24") }))
 	require.Len(t, n.MissingAddrs(ips("192.0.2.1")), 1)
+	require.Len(t, urgent, 1, "the address may be about to move")
+	<-urgent
 
 	other := &netlink.Veth{Name: "other", PeerName: "otherp"}
 	require.NoError(t, h.Netlink().LinkAdd(other))
 	require.False(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.Netlink().LinkDel(other)) }))
 	require.NoError(t, h.Netlink().LinkSetDown(h.nic(t, "eth0"))) // Otherwise the first notification would say that.
-	require.Empty(t, linkDeleted)
+	require.Empty(t, urgent)
 	require.True(t, concerns(unix.RTNLGRP_LINK, func() { require.NoError(t, h.Netlink().LinkDel(h.nic(t, "eth0"))) }))
-	require.Len(t, linkDeleted, 1)
+	require.Len(t, urgent, 1)
 }
 
 func TestDeletedInterfaceIsRepairedAtOnce(t *testing.T) {
