@@ -1,6 +1,14 @@
 package endtoend
 
-import "github.com/carom-dpr/carom/internal/lab/logtest"
+import (
+	"strings"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+)
 
 // The cards become ports of bridges, which take their addresses, as when virtual machines are set up. Then that is undone.
 // Each host is an entry host and a serving host. h2 names its card in interfaces, and relays the replies of its clients.
@@ -31,4 +39,53 @@ var movingAddress = situation{
 		}
 		useAll()
 	},
+}
+
+// The address of h1 leaves a bridge for its card, and then the card for a macvlan. Each time, the clients' segments are
+// there before the router has followed.
+var lateFollower = situation{
+	name: "address-outruns-router", hosts: 2,
+	warns: []string{"address-gone", "the interface is gone", logtest.Outage},
+	arrange: func(s *site) {
+		useBridges(s)
+		s.configureAll("services", webRoundRobin)
+		s.configureAll("path", "tunnel") // so that the kernel carries no connection for user space
+		s.host(1).shell("echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore")
+	},
+	play: func(s *site) {
+		h1 := s.host(1)
+		s.dialMany(h1, 12, s.hold)
+		h1.shell("ip link del br0")
+		await(s.t, "the replies are held", func() (string, bool) {
+			rules := h1.shell("nft list ruleset")
+			_, hold, _ := strings.Cut(rules, "carom_gap")
+			return rules, s.control || strings.Contains(hold, "saddr "+h1.Addr4().String())
+		})
+		outrunRouter(s, "eth0")
+		h1.shell("ip link add mv0 link eth0 type macvlan")
+		outrunRouter(s, "mv0")
+	},
+}
+
+// outrunRouter moves the address of h1 while its router is stopped. The router goes on once the kernel has tried to reset
+// a connection.
+func outrunRouter(s *site, to string) {
+	h1 := s.host(1)
+	signal := func(sig unix.Signal) {
+		if !s.control {
+			require.NoError(s.t, h1.router.Signal(sig))
+		}
+	}
+	countResets := func() string { return h1.shell("nstat -asz TcpOutRsts") }
+	signal(unix.SIGSTOP)
+	h1.moveAddress(to)
+	s.gateway.shell("ip neigh flush all")
+	s.host(2).shell("ip neigh flush all")
+	before := countResets()
+	exchanged := make(chan error, 1)
+	go func() { exchanged <- lab.InParallel(len(s.held), func(i int) error { return s.held[i].exchange() }) }()
+	await(s.t, "the kernel sends a reset", func() (string, bool) { return before, s.control || countResets() != before })
+	signal(unix.SIGCONT)
+	require.NoError(s.t, <-exchanged)
+	s.awaitRedirect(h1)
 }

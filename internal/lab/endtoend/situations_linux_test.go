@@ -41,6 +41,7 @@ var situations = []situation{
 	ownDatagramsAlone,
 	olderStream,
 	movingAddress,
+	lateFollower,
 	{
 		// Each host is the next hop of a route, as with Calico or flannel's host-gw.
 		name: "pod-route",
