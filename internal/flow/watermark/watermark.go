@@ -6,7 +6,7 @@
 //
 //   - The device says that a batch has drained it.
 //   - A Read has waited for its packet, or is seen to go on waiting.
-//   - More packets have been read than a queue holds. So even an endless flood only delays a timer.
+//   - More has been read than a queue holds. So even an endless flood only delays a timer.
 package watermark
 
 import (
@@ -29,6 +29,9 @@ const (
 	pauseInBacklog = 100 * time.Millisecond
 	// maxQueued is more packets than wait in a TUN or in the tunnel's socket.
 	maxQueued = 1 << 15
+	// maxQueuedBytes is the size of the 4,096 largest packets, which fill the TUN of the datapath in user space. Bulk transfers
+	// can keep a device from draining with so few packets that maxQueued of them take many seconds.
+	maxQueuedBytes = 4096 << 16
 )
 
 // A Mark is the watermark of one device. Its loop calls Begin and End for each batch, and anybody may call the other
@@ -42,7 +45,7 @@ type Mark struct {
 	readSince, batchAt time.Duration
 	isDrained          bool
 	countedSince       time.Duration
-	counted            int
+	packets, bytes     int // read since countedSince
 
 	mu     sync.Mutex
 	seen   uint64           // steps at the last look
@@ -69,12 +72,13 @@ func (m *Mark) UpTo(now time.Duration) time.Duration {
 // Steps returns a number that is odd while the loop is in a batch, and grows at the beginning and the end of each.
 func (m *Mark) Steps() uint64 { return m.steps.Load() }
 
-// Begin records that a Read has returned n packets. isDrained says that the device had no more.
-func (m *Mark) Begin(n int, isDrained bool, now time.Duration) {
+// Begin records that a Read has returned n packets, with so many bytes. isDrained says that the device had no more.
+func (m *Mark) Begin(n, bytes int, isDrained bool, now time.Duration) {
 	m.steps.Add(1)
 	m.batchAt = now
 	m.isDrained = isDrained
-	m.counted += n
+	m.packets += n
+	m.bytes += bytes
 	hasWaited := n == 1 && now-m.readSince >= minWait
 	if !hasWaited && !isDrained {
 		m.run.Add(int64(n))
@@ -88,10 +92,11 @@ func (m *Mark) End(now time.Duration) {
 	if m.isDrained {
 		m.raise(m.batchAt)
 	}
-	if m.counted >= maxQueued {
+	if m.packets >= maxQueued || m.bytes >= maxQueuedBytes {
 		m.raise(m.countedSince)
 		m.countedSince = now
-		m.counted = 0
+		m.packets = 0
+		m.bytes = 0
 	}
 	m.readSince = now
 	m.steps.Add(1)
