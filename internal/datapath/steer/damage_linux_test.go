@@ -118,6 +118,34 @@ func TestDamageIsToldFromOtherChanges(t *testing.T) {
 	}
 }
 
+// "nft --check" has the kernel prepare a transaction, which usually begins with "flush ruleset", and roll it back.
+func TestCheckedFlushIsNoDamage(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	r.mu.Lock() // This test takes the place of Run.
+	defer r.mu.Unlock()
+	var x nft.Transaction
+	ipv4.table(&x, tableName).Remove()
+	var banned [][]byte
+	for i := range uint32(2000) {
+		banned = append(banned, nft.Element(big.AppendUint32(nil, i)))
+	}
+	firewall := ipv4.table(&x, "filter")
+	firewall.Create()
+	firewall.ReplaceSet("banned", ipv4.addrType, 0, banned)
+
+	for range 5 {
+		checked := make(chan error, 1)
+		go func() { checked <- r.server.Do(func() error { return withNftables(x.DryRun) }) }()
+		for len(checked) == 0 {
+			isDamaged, err := r.isDamaged()
+			require.NoError(t, err)
+			require.False(t, isDamaged)
+		}
+		require.NoError(t, <-checked)
+	}
+}
+
 // Without the table, this host's server would take a question for a client.
 func TestGateAsksNothingWithoutItsTable(t *testing.T) {
 	t.Parallel()

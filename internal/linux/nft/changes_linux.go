@@ -39,10 +39,17 @@ func (c *Client) HasElement(table TableID, set string, key []byte) (bool, error)
 // A Seal tells whether a table is still as a transaction has written it, apart from the elements of its sets. It reads
 // nothing of other tables, however large they are.
 type Seal struct {
-	table  TableID
-	hooks  []string
-	rules  int
-	digest uint64 // of the kernel's own encoding, so it is 0 until the table has been read
+	table TableID
+	hooks []string
+	rules int
+	first *reading // nil until the table has been read
+}
+
+// A reading sums up what the kernel says about a table.
+type reading struct {
+	digest  uint64 // of the kernel's own encoding
+	rules   int
+	objects uint32 // chains and sets
 }
 
 // Seal returns the seal of a table whose rules the transaction replaces. Call IsIntact right after the commit.
@@ -54,33 +61,37 @@ func (s *Seal) HasRules() bool { return s.rules > 0 }
 // IsIntact reads the table. The first call can only compare the number of rules, and later ones compare all with what
 // that call has found. While the ruleset keeps changing, it may fail with EINTR.
 func (s *Seal) IsIntact(c *Client) (bool, error) {
-	digest, rules, err := s.read(c)
-	if errors.Is(err, unix.ENOENT) || err == nil && rules != s.rules {
+	now, err := s.read(c)
+	if errors.Is(err, unix.ENOENT) || err == nil && now.rules != s.rules {
 		return false, nil
 	}
 	if err != nil {
 		return false, err
 	}
-	if s.digest == 0 {
-		s.digest = digest
+	if s.first == nil {
+		s.first = &now
 	}
-	return digest == s.digest, nil
+	// Fewer objects prove nothing: the kernel counts a deletion before its commit, which never comes with "nft --check".
+	// A real one shows in the rules.
+	return now.digest == s.first.digest && now.objects <= s.first.objects, nil
 }
 
-func (s *Seal) read(c *Client) (digest uint64, ruleCount int, err error) {
+func (s *Seal) read(c *Client) (reading, error) {
 	h := fnv.New64a()
 	table, err := c.netlink().Get(Kind(unix.NFT_MSG_GETTABLE), s.table.header())
 	if err != nil {
-		return 0, 0, err
+		return reading{}, err
 	}
 	if big.Uint32(nlconn.Find(table[HeaderLen:], unix.NFTA_TABLE_FLAGS)) != 0 { // It is dormant, or has an owner.
-		return 0, 0, unix.ENOENT
+		return reading{}, unix.ENOENT
 	}
-	h.Write(table[HeaderLen:]) // with its handle, and the number of its chains and sets
+	const handle = 4 // NFTA_TABLE_HANDLE, which tells a table from a saved copy
+	h.Write(nlconn.Find(table[HeaderLen:], handle))
+	objects := big.Uint32(nlconn.Find(table[HeaderLen:], unix.NFTA_TABLE_USE))
 	for _, name := range s.hooks {
 		policy, err := c.Get(unix.NFT_MSG_GETCHAIN, s.table, unix.NFTA_CHAIN_POLICY, nlconn.String(unix.NFTA_CHAIN_NAME, name))
 		if err != nil {
-			return 0, 0, err
+			return reading{}, err
 		}
 		h.Write(policy)
 	}
@@ -94,5 +105,5 @@ func (s *Seal) read(c *Client) (digest uint64, ruleCount int, err error) {
 			}
 		}
 	}
-	return h.Sum64(), len(rules), err
+	return reading{digest: h.Sum64(), rules: len(rules), objects: objects}, err
 }
