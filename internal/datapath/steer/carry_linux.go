@@ -212,9 +212,6 @@ func (t *table) writeViaTrial(noteBusy nft.Match) {
 	// The firewall may answer with a reset, which would end the connection. It may have the mark of the copy.
 	isNotFromEngine := nft.IsNot(nft.Meta(expr.MetaKeyMARK), native.AppendUint32(nil, Mark)...)
 	t.AddRule("postrouting", knowsNoConnection, isNotFromEngine, nft.In(t.reverseTuple(), setVia), alive, nft.Drop)
-	// The kernel resets a redirected connection whose segment has come by an interface that has only just got the address.
-	isRedirected := slices.Concat(nft.In(t.reverseTuple(), setFlows), nft.NotIn(t.tuple(), setFlows))
-	t.AddRule("postrouting", knowsNoConnection, isNotFromEngine, isRedirected, alive, nft.Drop)
 
 	t.AddRule("postrouting", nft.MarkIs(markCarried), nft.GoTo("carried_out"))
 	t.AddRule("carried_out", nft.LeavesBy("lo"), nft.Drop) // A rule has changed the copy, which was then routed by its destination.

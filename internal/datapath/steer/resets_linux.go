@@ -91,6 +91,10 @@ func (r *ruleset) writeSpareResets(t *table) {
 
 // writeResetMarks lets the services' resets leave, if the tables know all flows. Later rules may change the mark.
 func (r *ruleset) writeResetMarks(t *table) {
+	// The kernel resets a redirected connection whose segment has come by an interface that has only just got the address.
+	isRedirected := slices.Concat(nft.In(t.reverseTuple(), setFlows), nft.NotIn(t.tuple(), setFlows))
+	t.AddRule("postrouting", knowsNoConnection, isRedirected, alive, nft.Drop)
+
 	verdict := nft.SetMark(Mark)
 	if r.lacksFlows {
 		verdict = nft.Drop

@@ -147,3 +147,19 @@ func TestResetOfAnInnerTupleIsDropped(t *testing.T) {
 		require.False(t, r.passes(t, r.client, r.tcp(client, server, dprtest.RST)))
 	})
 }
+
+// The kernel sends such a reset if a segment comes by an interface that has only just got the address.
+func TestOwnResetOfARedirectedConnectionIsDropped(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		client, server := at(a.client, 30000), at(a.own, 80)
+		reset := r.tcp(server, client, dprtest.RST)
+		require.True(t, r.passes(t, r.server, reset))
+		require.True(t, r.Add(Tuple{Proto: dpr.TCP, Src: client, Dst: server}, 0))
+		require.ErrorIs(t, r.server.Send(reset), unix.EPERM)                       // A drop is an error to a raw socket.
+		require.True(t, r.Add(Tuple{Proto: dpr.TCP, Src: server, Dst: client}, 0)) // Now this host serves it.
+		r.expect(t, engine, r.server, reset)
+	})
+}
