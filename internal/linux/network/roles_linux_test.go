@@ -3,6 +3,7 @@ package network
 import (
 	"net/netip"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
@@ -125,6 +126,29 @@ func TestNamedCardStandsForWhatIsOnTop(t *testing.T) {
 			h := twoInterfaces(t)
 			h.sh(t, "card pub1 10.5.0.1/24; ip address flush dev pub1; "+tt.create+"; ip address add 10.5.0.1/24 dev top")
 			require.Equal(t, tt.want, describeRoles(t, h.openWithFrontend(t, []string{"pub1"})))
+		})
+	}
+}
+
+// Replies that leave by a card must be translated there, unless they have all passed the interface on top of it.
+func TestUnnumberedCardSendsBesideItsMacvlan(t *testing.T) {
+	t.Parallel()
+	const forContainers = "ip address add 10.5.0.1/32 dev lo; ip address add 10.9.0.1/24 dev top"
+	for name, tt := range map[string]struct {
+		script  string
+		isLower bool
+	}{
+		"the macvlan has the service's address": {"ip address add 10.5.0.1/24 dev top", true},
+		"the macvlan is for containers":         {forContainers, false},
+		"the card has the default route":        {"ip address add 10.5.0.1/24 dev top; ip route replace default via 169.254.0.9", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := twoInterfaces(t)
+			h.sh(t, "card pub1 169.254.0.1/16; ip link add top link pub1 up type macvlan; "+tt.script)
+			view, err := h.openWithFrontend(t, []string{"pub1"}).View(nil)
+			require.NoError(t, err)
+			card := slices.IndexFunc(view.Interfaces, func(c Interface) bool { return c.Name == "pub1" })
+			require.Equal(t, tt.isLower, view.Interfaces[card].IsLower)
 		})
 	}
 }
