@@ -49,7 +49,10 @@ func HoldReplies(interfaces []string, addrs []netip.Addr, services []dpr.Service
 			if a.Is4() {
 				f = ipv4
 			}
-			held = append(held, slices.Concat(nft.Is(nft.Meta(expr.MetaKeyNFPROTO), f.id), nft.Is(nft.IPHeader(f.src, f.addrLen), a.AsSlice()...)))
+			// Forwarded packets pass, since the address may have gone to a machine whose gateway this host is.
+			isLocal := nft.Is(nft.Meta(expr.MetaKeyIIF), 0, 0, 0, 0)
+			isFromAddr := slices.Concat(nft.Is(nft.Meta(expr.MetaKeyNFPROTO), f.id), nft.Is(nft.IPHeader(f.src, f.addrLen), a.AsSlice()...))
+			held = append(held, slices.Concat(isLocal, isFromAddr))
 		}
 		for _, isHeld := range held {
 			for _, s := range services {
