@@ -56,7 +56,17 @@ func (d *Device) apply(s State) error {
 	if err := d.writeTables(keepSets); err != nil {
 		return err
 	}
-	if err := errors.Join(d.routeEvents.Join(unix.RTNLGRP_LINK), d.routeEvents.Join(unix.RTNLGRP_TC)); err != nil {
+	// Events count only from now on, or the last changes of an earlier router would look like damage.
+	//
+	// The subscription to nftables has a price for other programs; see nft.Client.Generation. But asking is too slow here.
+	// Until the repair, new clients and datagrams reach the wrong server, and no packet comes to wake the router. To ask
+	// every few milliseconds would multiply what an idle router costs.
+	err := errors.Join(
+		d.nftEvents.Join(unix.NFNLGRP_NFTABLES),
+		d.routeEvents.Join(unix.RTNLGRP_LINK),
+		d.routeEvents.Join(unix.RTNLGRP_TC),
+	)
+	if err != nil {
 		return fmt.Errorf("netlink events: %w", err)
 	}
 	d.applied = true
@@ -122,19 +132,24 @@ func (d *Device) RouteControl() {
 // The arguments of writeTables.
 const keepSets, recreateSets = false, true
 
-// writeTables writes the rules. The sets of a router's tables stay, unless recreate is set or the tables are damaged.
+// writeTables writes the rules. The sets of a router's tables stay, unless recreate is set.
 func (d *Device) writeTables(recreate bool) error {
-	if !recreate {
-		recreate, _ = d.isDamaged() // New rules would hide the damage. In doubt, the flows stay.
-	}
-	d.rules.lacksFlows = d.rules.lacksFlows || recreate
 	var x nft.Transaction
-	var seals [len(families)]nft.Seal
+	var counts [len(families)]int
+	var states [len(families)]tableState
+	lost := recreate
 	for i, f := range families {
-		state, err := f.inspectTable(d.nft)
-		if err != nil {
+		var err error
+		if states[i], err = f.inspectTable(d.nft); err != nil {
 			return wrapNftError(err)
 		}
+		if wasWritten := d.ruleCounts[i] > 0; wasWritten && states[i] != stamped {
+			lost = true
+		}
+	}
+	d.rules.lacksFlows = d.rules.lacksFlows || lost
+	for i, f := range families {
+		state := states[i]
 		t := f.table(&x, tableName)
 		keep := state == stamped && !recreate
 		if state != absent && !keep {
@@ -142,23 +157,18 @@ func (d *Device) writeTables(recreate bool) error {
 		}
 		if keep || d.rules.needs(f) || f.has(d.rules.tunnel.Addr()) {
 			d.rules.write(t)
-			// If the flows are lost just before this transaction, the sentinel stays away to tell of it.
-			if recreate || !d.seals[i].HasRules() {
-				t.AddElements(setFlows, 0, [][]byte{nft.Element(f.sentinelKey())})
-			}
 		}
-		seals[i] = t.Seal()
+		counts[i] = t.RuleCount
 	}
 	d.readLimitedSYNs()
 	if err := x.Commit(d.nft); err != nil {
 		return wrapNftError(err)
 	}
-	if err := writeSpareTable(d.nft); err != nil && !d.hasRules() {
+	if err := writeSpareTable(d.nft); err != nil && d.ruleCounts == [len(families)]int{} {
 		d.log.Warn("if this router dies, servers will miss some resets of their clients: the kernel needs CONFIG_NF_TABLES_NETDEV", "err", err)
 	}
 	clear(d.limited.lastRead[:])
-	d.seals = seals
-	_, _ = d.hasBrokenSeal() // The seals learn the tables. Run finds what is wrong already.
+	d.ruleCounts = counts
 	for i, f := range families {
 		d.familyInUse[i].Store(d.rules.needs(f))
 	}

@@ -68,7 +68,6 @@ const (
 
 // A controlSender changes the kernel's flows and routes by control packets. Any goroutines may use it at once.
 type controlSender struct {
-	patrol         *patrol
 	lastFailedWait atomic.Pointer[time.Time] // when Add last waited in vain for a set to grow
 	resizeTimeout  time.Duration             // for tests: if not 0, it replaces the constant
 
@@ -195,9 +194,6 @@ func isControl(b []byte, f *family) bool {
 // All, which replaces an earlier one. It fails if the kernel's table is full, or if Apply has made none for the
 // family. It allocates nothing, and makes one system call unless it has to wait for the table to grow.
 func (c *controlSender) Add(t Tuple, value uint32) bool {
-	if t.Proto == dpr.UDP {
-		c.patrol.noteLease(flowstate.UDPNew)
-	}
 	if c.changeFlow(t, addFlow, value) {
 		return true
 	}
@@ -226,7 +222,6 @@ func (c *controlSender) Delete(t Tuple) { c.changeFlow(t, deleteFlow, 0) }
 // Renew gives a UDP flow a lease for the timeout of its state. A lease only tells the next router when the flow expires.
 // Add of the client's tuple begins the lease, and Delete ends it. Renew makes one system call, and does not wait.
 func (c *controlSender) Renew(outer dpr.FlowKey, state flowstate.State) {
-	c.patrol.noteLease(state)
 	operation := byte(renewNew)
 	if state == flowstate.UDPFlow {
 		operation = renewFlow

@@ -82,8 +82,7 @@ func (r *ruleset) writeIngress(t *table) {
 
 	t.AddRule("arriving", t.laterFragment(), nft.GoTo("unclaimed")) // older kernels would take its data for ports
 	r.writeOtherInterfaces(t)
-	t.addCountedChain("claimed")
-	t.AddRule("arriving", nft.In(t.tuple(), setFlows), nft.GoTo(chainCounted))
+	t.AddRule("arriving", nft.In(t.tuple(), setFlows), nft.GoTo("claimed"))
 	t.AddRule("arriving", nft.GoTo("unclaimed"))
 	t.AddRule("unclaimed", isUDP, nft.Jump("client_datagrams"))
 	t.AddRule("unclaimed", t.fragment(), nft.GoTo("fragments"))

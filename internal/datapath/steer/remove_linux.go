@@ -51,7 +51,7 @@ func (d *Device) Pause() {
 func (d *Device) endFreshness() error {
 	var x nft.Transaction
 	for i, f := range families {
-		if d.seals[i].HasRules() {
+		if d.ruleCounts[i] > 0 {
 			f.table(&x, tableName).FlushSet(setFresh)
 		}
 	}

@@ -60,17 +60,15 @@ const (
 	minSetTimeout = 10 * time.Millisecond
 )
 
-// maxTuples is the size of a set that may have the tuples of all flows.
-func (r *ruleset) maxTuples() int {
-	return min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow
+// tupleRoom is the size of a set that may have the tuples of all flows.
+func (r *ruleset) tupleRoom() []byte {
+	return nft.SizeAttr(min(r.maxFlows, math.MaxInt32/tuplesPerFlow) * tuplesPerFlow)
 }
-
-func (r *ruleset) tupleRoom() []byte { return nft.SizeAttr(r.maxTuples()) }
 
 func (r *ruleset) writeSets(t *table) {
 	key := t.tupleType()
 	room := r.tupleRoom()
-	t.AddSet(setFlows, key, dynamicSet, nft.SizeAttr(r.maxTuples()+1)) // with the sentinel
+	t.AddSet(setFlows, key, dynamicSet, room)
 	t.AddSet(setLeases, key, dynamicSet, room)
 	t.AddSet(setBypassed, key, dynamicSet, nft.SizeAttr(maxNoted), nft.DurationAttr(unix.NFTA_SET_TIMEOUT, 30*time.Second))
 	t.AddSet(setAnswered, key, dynamicSet, nft.SizeAttr(maxNoted), nft.DurationAttr(unix.NFTA_SET_TIMEOUT, time.Second))

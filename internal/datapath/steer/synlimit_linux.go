@@ -47,7 +47,7 @@ func (d *Device) LimitedSYNs() uint64 {
 // readLimitedSYNs adds what the kernel has counted since the last call. The caller holds mu.
 func (d *Device) readLimitedSYNs() {
 	for i, f := range families {
-		if d.released || !d.seals[i].HasRules() {
+		if d.released || d.ruleCounts[i] == 0 {
 			continue
 		}
 		if n := f.readCounter(d.nft, chainLimited); n > d.limited.lastRead[i] {
@@ -60,11 +60,11 @@ func (d *Device) readLimitedSYNs() {
 // readCounter returns the packets of the counter with which a chain begins. It returns 0 if the table is damaged, which
 // Run repairs and reports.
 func (f *family) readCounter(c *nft.Client, chain string) uint64 {
-	rule, err := c.FirstRule(f.tableID(tableName), chain)
-	if err != nil || rule == nil {
+	rules, err := c.Rules(f.tableID(tableName), chain)
+	if err != nil || len(rules) == 0 {
 		return 0
 	}
-	counter := nlconn.Find(rule[nft.HeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
+	counter := nlconn.Find(rules[0][nft.HeaderLen:], unix.NFTA_RULE_EXPRESSIONS, unix.NFTA_LIST_ELEM, unix.NFTA_EXPR_DATA)
 	packets := nlconn.Find(counter, unix.NFTA_COUNTER_PACKETS)
 	if len(packets) != 8 {
 		return 0

@@ -7,12 +7,11 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
-	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
-// This file finds changes by asking for them. Nothing may subscribe to NFNLGRP_NFTABLES: while that group has a member
-// in any network namespace, the kernel keeps 8 KB for each element that a transaction changes, until it ends. Reloading a
-// list of 50,000 banned addresses then takes 800 MB.
+// This file finds changes by asking for them. A subscription to NFNLGRP_NFTABLES costs other programs: while that group has
+// a member in any network namespace, the kernel keeps 8 KB for each element that a transaction changes, until it ends.
+// Reloading a list of 50,000 banned addresses then takes 800 MB.
 
 // Generation returns the ruleset's generation, which each transaction of any program changes. It is never 0. The request
 // takes microseconds, and waits for no other client's transaction.
@@ -27,13 +26,6 @@ func (c *Client) Generation() (uint32, error) {
 		return nil
 	})
 	return generation, err
-}
-
-// HasElement reports whether a set exists and has a key.
-func (c *Client) HasElement(table TableID, set string, key []byte) (bool, error) {
-	_, err := c.Get(unix.NFT_MSG_GETSETELEM, table, unix.NFTA_SET_ELEM_LIST_ELEMENTS,
-		nlconn.String(unix.NFTA_SET_ELEM_LIST_SET, set), nlconn.Nested(unix.NFTA_SET_ELEM_LIST_ELEMENTS, Element(key)))
-	return err == nil, syserr.Ignore(err, unix.ENOENT)
 }
 
 // A Seal tells whether a table is still as a transaction has written it, apart from the elements of its sets. It reads
@@ -53,7 +45,7 @@ type reading struct {
 }
 
 // Seal returns the seal of a table whose rules the transaction replaces. Call IsIntact right after the commit.
-func (t *Table) Seal() Seal { return Seal{table: t.id, hooks: t.hooks, rules: t.ruleCount} }
+func (t *Table) Seal() Seal { return Seal{table: t.id, hooks: t.hooks, rules: t.RuleCount} }
 
 // HasRules reports whether the transaction has written any rule.
 func (s *Seal) HasRules() bool { return s.rules > 0 }

@@ -51,6 +51,12 @@ func (c *Client) netlink() *nlconn.Client { return (*nlconn.Client)(c) }
 // Close closes the socket. It also takes nil.
 func (c *Client) Close() { c.netlink().Close() }
 
+// IsForeign reports whether an event is about a change that neither this client nor the kernel has made.
+func (c *Client) IsForeign(event nlconn.Message) bool {
+	const kernel = 0
+	return event.Sender != c.Port && event.Sender != kernel && len(event.Body) >= HeaderLen
+}
+
 // Get asks for a table, or for the object in it that attrs name, and returns one of its attributes.
 func (c *Client) Get(request uint16, table TableID, attribute uint16, attrs ...[]byte) ([]byte, error) {
 	body, err := c.netlink().Get(Kind(request), table.header(), slices.Concat(attrs...))
@@ -117,15 +123,6 @@ func (c *Client) Rules(table TableID, chain string) ([]Rule, error) {
 		only = nlconn.String(unix.NFTA_RULE_CHAIN, chain)
 	}
 	return list[Rule](c, unix.NFT_MSG_GETRULE, table, only)
-}
-
-// FirstRule returns the first rule of a short chain, or nil. It is cheaper than Rules.
-func (c *Client) FirstRule(table TableID, chain string) (Rule, error) {
-	rules, err := c.netlink().Dump(nlconn.Lookup, Kind(unix.NFT_MSG_GETRULE), table.header(), nlconn.String(unix.NFTA_RULE_CHAIN, chain))
-	if len(rules) == 0 {
-		return nil, err
-	}
-	return rules[0], err
 }
 
 // Expressions yields the name and the attributes of each of the rule's expressions.

@@ -48,11 +48,12 @@ func (x *Transaction) send(c *Client, end ...nlconn.Message) error {
 type Table struct {
 	// SetUserData is the user data of the sets that are added.
 	SetUserData []byte
+	// RuleCount is how many rules were added.
+	RuleCount int
 
-	id        TableID
-	x         *Transaction
-	ruleCount int
-	hooks     []string // the names of the base chains
+	id    TableID
+	x     *Transaction
+	hooks []string // the names of the base chains
 }
 
 // Table returns the means to change a table.
@@ -98,7 +99,7 @@ func (t *Table) AddRule(chain string, parts ...Match) {
 		}
 		list = append(list, nlconn.Nested(unix.NFTA_LIST_ELEM, b)...)
 	}
-	t.ruleCount++
+	t.RuleCount++
 	t.Queue(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND,
 		nlconn.String(unix.NFTA_RULE_CHAIN, chain), nlconn.Nested(unix.NFTA_RULE_EXPRESSIONS, list))
 }

@@ -14,6 +14,9 @@ import (
 
 // A Client makes requests whose responses are kept. Any goroutines may use it at once, on any thread.
 type Client struct {
+	// Port is the Sender of the events that the client's changes cause.
+	Port uint32
+
 	mu   sync.Mutex
 	conn *Conn // nil only in ThreadRoute
 }
@@ -31,11 +34,12 @@ func Open(protocol int) (*Client, error) {
 		unix.Bind(conn.FD, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}),
 		unix.SetsockoptInt(conn.FD, unix.SOL_NETLINK, unix.NETLINK_CAP_ACK, 1),
 	)
-	if err != nil {
+	name, nameErr := unix.Getsockname(conn.FD)
+	if err := errors.Join(err, nameErr); err != nil {
 		conn.Close()
 		return nil, err
 	}
-	return &Client{conn: conn}, nil
+	return &Client{Port: name.(*unix.SockaddrNetlink).Pid, conn: conn}, nil
 }
 
 // Close closes the socket. It also takes nil and ThreadRoute.

@@ -10,10 +10,10 @@ import (
 
 var native = binary.NativeEndian
 
-// A Message is a request, a response or an event. A request needs no Seq.
+// A Message is a request, a response or an event. A request needs neither Seq nor Sender.
 type Message struct {
 	Kind, Flags uint16
-	Seq         uint32
+	Seq, Sender uint32
 	Body        []byte
 }
 
@@ -104,10 +104,11 @@ func Messages(b []byte) iter.Seq2[Message, error] {
 				break
 			}
 			m := Message{
-				Kind:  native.Uint16(b[4:]),
-				Flags: native.Uint16(b[6:]),
-				Seq:   native.Uint32(b[8:]),
-				Body:  b[unix.NLMSG_HDRLEN:n],
+				Kind:   native.Uint16(b[4:]),
+				Flags:  native.Uint16(b[6:]),
+				Seq:    native.Uint32(b[8:]),
+				Sender: native.Uint32(b[12:]),
+				Body:   b[unix.NLMSG_HDRLEN:n],
 			}
 			if !yield(m, nil) {
 				return
