@@ -42,6 +42,7 @@ func TestExitStatus(t *testing.T) {
 		{"check --config " + open, cli.ExitFailed, "warning: " + open + ":5: keys[0].file"},
 		{"", cli.ExitOK, "Available Commands"},
 		{"--help", cli.ExitOK, "Exit status"},
+		{"drain --help", cli.ExitOK, "--wait  "},
 		{"version", cli.ExitOK, inspect.Version()},
 		{"check --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
