@@ -284,3 +284,14 @@ func TestLongHeadersAreRefused(t *testing.T) {
 		require.Equal(t, want, res.StatusCode)
 	}
 }
+
+// The doctor finds a router at the socket that its file names.
+func TestDoctorTakesTheSocketOfTheFile(t *testing.T) {
+	r := start(t, goodSettings)
+	var out bytes.Buffer
+	runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out)
+	require.Contains(t, out.String(), "keys and IDs", "only a running router checks that")
+	require.NoError(t, r.stop())
+	require.Equal(t, cli.ExitUnreachable, runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out))
+	require.Contains(t, out.String(), "no router listens on the socket "+r.initial.Socket+":")
+}

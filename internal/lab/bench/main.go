@@ -1,7 +1,7 @@
 // Command bench compares carom with its alternatives. It measures them side by side in one run,
 // and prints ratios, since these depend less on the machine.
 //
-//	go run ./internal/lab/bench -rewrite  translation, compared with gopacket and gVisor
+//	go run ./internal/lab/bench -rewrite  translation, compared with gopacket
 //	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/lab/bench -memory   what a router takes from its host, compared with HAProxy

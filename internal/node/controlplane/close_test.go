@@ -19,7 +19,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/bubble"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -27,12 +26,13 @@ import (
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/platformtest"
 	"github.com/carom-dpr/carom/lb"
 )
 
 // startNode starts a node whose router gets the parts.
 func startNode(t *testing.T, cfg node.Config, parts platform.Parts) *node.Node {
-	n, err := access.Start(inmem.Prepared{Parts: parts}, cfg, supervisor.Options{})
+	n, err := access.Start(platformtest.Prepared{Parts: parts}, cfg, supervisor.Options{})
 	require.NoError(t, err)
 	return n
 }

@@ -12,17 +12,17 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/fakekernel"
-	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/platformtest"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // A process is one run of a router. The node calls it, and the types of this file, without the world's lock.
 type process struct {
-	inmem.Simulated
+	platformtest.Simulated
 
 	w      *world
 	kernel *kernel

@@ -1,4 +1,4 @@
-package memnet
+package nodetest_test
 
 import (
 	"context"

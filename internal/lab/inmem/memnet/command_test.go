@@ -1,21 +1,26 @@
-package daemon
+package memnet
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/command/client"
+	"github.com/carom-dpr/carom/internal/command/daemon"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -41,8 +46,7 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 			}
 			logtest.Expect(t, logtest.Late)
 			const key = "00112233445566778899aabbccddeeff"
-			a := startOn(t, fmt.Sprintf("id: a\naddr: %q\npeers: %q\nperiod: 100ms\nmax_flows: 4096\nkeys: {secret: %s}\nservices: {name: web, port: 80}", addrs[0], addrs[1], key),
-				hosts[0].Machine())
+			a := runCommand(t, hosts[0], fmt.Sprintf("id: a\naddr: %q\npeers: %q\nperiod: 100ms\nmax_flows: 4096\nkeys: {secret: %s}\nservices: {name: web, port: 80}", addrs[0], addrs[1], key))
 			b, err := cluster.StartNode(hosts[1], node.Config{
 				ID: "b", Addr: addrs[1], Peers: []string{addrs[0].String()}, Period: 100 * time.Millisecond, MaxFlows: 4096, Keys: []string{key},
 				Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.NewChecked(t, "b").Logger(),
@@ -51,7 +55,7 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 			serveName(t, hosts[0], "a")
 			serveName(t, hosts[1], "b")
 
-			sockets := map[string]string{"a": a.initial.Socket, "b": filepath.Join(t.TempDir(), "s")} // a host in memory has no socket of its own
+			sockets := map[string]string{"a": a, "b": filepath.Join(t.TempDir(), "s")} // a host in memory has no socket of its own
 			ln, err := net.Listen("unix", sockets["b"])
 			require.NoError(t, err)
 			server := inspect.NewServer(access.Inspector(b).SocketHandler())
@@ -75,7 +79,8 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 				return conn, string(name)
 			}
 			require.NoError(t, b.WaitReady(t.Context()))
-			require.NoError(t, a.node.WaitReady(t.Context()))
+			await("a", "status", `(?m)^a +up .*\nb +up `)
+			await("b", "status", `(?m)^a +up .*\nb +up `)
 			_, servedBy := dialB()
 			require.Equal(t, "b", servedBy, "the control")
 
@@ -93,9 +98,32 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 			await("b", "undrain", "b takes connections again")
 			await("a", "status", `(?m)^b +up`)
 			await("b", "drain a", "a is draining")
-			require.FileExists(t, drainFile(a.initial.Socket), "the command keeps a drain for its next start")
+			require.FileExists(t, a+".drain", "the command keeps a drain for its next start")
 		})
 	}
+}
+
+// runCommand runs "carom run" on a host until the test ends, and returns the path of its socket.
+func runCommand(t *testing.T, h *inmem.Host, settings string) (socket string) {
+	folder := t.TempDir()
+	file, socket := filepath.Join(folder, "carom.yaml"), filepath.Join(folder, "s")
+	require.NoError(t, os.WriteFile(file, []byte(settings+"\nhttp: 127.0.0.1:0\nsocket: "+socket+"\n"), 0o600))
+	log := logtest.New(t, "the command").Logger()
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error, 1)
+	go func() { done <- daemon.Run(ctx, file, h.Machine(), nil, log) }()
+	t.Cleanup(func() {
+		cancel()
+		require.NoError(t, <-done)
+	})
+	return socket
+}
+
+// runClient runs any other subcommand, and returns its status.
+func runClient(args []string, out, errs io.Writer) int {
+	root := &cobra.Command{Use: "carom"}
+	root.AddCommand(client.Commands(daemon.ExamineStopped)...)
+	return cli.Execute(context.Background(), root, args, out, errs)
 }
 
 // serveName runs a server that sends its host's ID, and keeps each connection until its client ends it.
@@ -111,15 +139,4 @@ func serveName(t *testing.T, h *inmem.Host, id string) {
 			}()
 		}
 	}()
-}
-
-// The doctor finds a router at the socket that its file names.
-func TestDoctorTakesTheSocketOfTheFile(t *testing.T) {
-	r := start(t, goodSettings)
-	var out bytes.Buffer
-	runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out)
-	require.Contains(t, out.String(), "keys and IDs", "only a running router checks that")
-	require.NoError(t, r.stop())
-	require.Equal(t, cli.ExitUnreachable, runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out))
-	require.Contains(t, out.String(), "no router listens on the socket "+r.initial.Socket+":")
 }

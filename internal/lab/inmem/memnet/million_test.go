@@ -228,7 +228,13 @@ func TestAStandbyCountsQuietSessionsButNoLookups(t *testing.T) {
 				require.NoError(t, err)
 				defer flow.Close()
 				for range tt.datagrams {
-					require.Equal(t, "reply", (&udpPair{flow: flow}).ask())
+					_, err = flow.Write([]byte{0})
+					require.NoError(t, err)
+					require.NoError(t, flow.SetReadDeadline(time.Now().Add(100*time.Millisecond)))
+					reply := make([]byte, 16)
+					size, err := flow.Read(reply)
+					require.NoError(t, err)
+					require.Equal(t, "reply", string(reply[:size]))
 				}
 			}
 			time.Sleep(20 * time.Second)

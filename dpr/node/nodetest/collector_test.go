@@ -1,4 +1,4 @@
-package admin_test
+package nodetest_test
 
 import (
 	"maps"
@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/collectors"
+	standard "github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"github.com/stretchr/testify/require"
 
@@ -86,7 +86,7 @@ func TestCollectorFeedsDashboardAndAlerts(t *testing.T) {
 
 func TestCollectorBesideOthers(t *testing.T) {
 	own := prometheus.NewPedanticRegistry()
-	own.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	own.MustRegister(standard.NewGoCollector(), standard.NewProcessCollector(standard.ProcessCollectorOpts{}))
 	for name, registry := range map[string]*prometheus.Registry{"own": own, "default": prometheus.DefaultRegisterer.(*prometheus.Registry)} {
 		t.Run(name, func(t *testing.T) {
 			withPair(t, nil, func(t *testing.T, c *nodetest.Cluster) {

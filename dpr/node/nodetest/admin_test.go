@@ -1,4 +1,4 @@
-package admin_test
+package nodetest_test
 
 import (
 	"bufio"

@@ -7,8 +7,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
-	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/fakekernel"
+	"github.com/carom-dpr/carom/internal/lab/inmem/netstack"
 )
 
 // A kernel is one boot of a machine: its stack, and the steering rules around that.

@@ -1,4 +1,4 @@
-package node_test
+package nodetest_test
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 )
 
 // A host that drains redirects its own clients to its peers.
-func ExampleNode_Drain() {
+func Example_drain() {
 	policy := policies.LeastConnections{Gain: 1000} // redirects only what this host must not serve
 	t := new(exampleT)                              // in a test, use its own t
 	defer t.end()
@@ -53,7 +53,7 @@ func ExampleNode_Drain() {
 }
 
 // Programs on different hosts call each other over the cluster's authenticated channel.
-func ExampleNode_Call() {
+func Example_call() {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /invalidate", func(w http.ResponseWriter, r *http.Request) {
 		var keys []string
@@ -77,7 +77,7 @@ func ExampleNode_Call() {
 }
 
 // A server reports its requests in flight as its load. The router cannot count those of HTTP/2, which share a connection.
-func ExampleService_load() {
+func Example_load() {
 	var inFlight atomic.Int64
 	service := node.Service{Name: "web", Port: 80, Load: func() int { return int(inFlight.Load()) }}
 	finish := make(chan struct{})

@@ -1,4 +1,4 @@
-package httpload_test
+package nodetest_test
 
 import (
 	"context"

@@ -10,11 +10,11 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/node/access"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/internal/platform/platformtest"
 )
 
 func TestMain(m *testing.M) {
@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 // startOn starts a node on the parts, as the command starts its own.
 func startOn(cfg node.Config, parts platform.Parts) (*node.Node, error) {
 	cfg.RequireRouter = true
-	n, err := access.Start(inmem.Prepared{Parts: parts}, cfg, supervisor.Options{})
+	n, err := access.Start(platformtest.Prepared{Parts: parts}, cfg, supervisor.Options{})
 	if err != nil {
 		return nil, err
 	}

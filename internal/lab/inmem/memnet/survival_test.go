@@ -25,7 +25,7 @@ import (
 // Only the death of the serving host breaks a connection: random sequences of faults are played on
 // a cluster in memory, in virtual time. This plays 3,600, which takes about an hour:
 //
-//	go test ./internal/lab/memnet -run TestSurvival -timeout 0 -rapid.checks=3600
+//	go test ./internal/lab/inmem/memnet -run TestSurvival -timeout 0 -rapid.checks=3600
 //
 // A failure prints the seed that reproduces the sequences. Goroutine scheduling varies, so it may take
 // several runs to fail again.
