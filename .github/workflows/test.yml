@@ -21,7 +21,8 @@ jobs:
         with:
           go-version: "1.27" # go.mod names the oldest release that works, which may have known vulnerabilities
           check-latest: true
+          cache-dependency-path: "**/go.sum"
       - name: without root
-        run: go test -count=1 ./... # setup-go restores the results of earlier runs, too
+        run: go test -count=1 work # setup-go restores the results of earlier runs, too
       - name: as root
-        run: sudo env PATH="$PATH" go test -count=1 ./...
+        run: sudo env PATH="$PATH" go test -count=1 work

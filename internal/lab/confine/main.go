@@ -3,7 +3,7 @@
 // Confine runs a command as if on another kind of machine. Run it as root:
 //
 //	go build -o /tmp/confine ./internal/lab/confine
-//	go test -exec "/tmp/confine docker" ./...
+//	go test -exec "/tmp/confine docker" work
 //
 // With "docker", the command is like root in a container of "docker run". It has Docker's default capabilities, and is
 // refused the system calls for namespaces, mounts and BPF. With "no-ipv6", it can open no socket for IPv6.

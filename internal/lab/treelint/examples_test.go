@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -58,9 +57,13 @@ func TestExamplesCanBeCopied(t *testing.T) {
 	}
 	tree, err := filepath.Abs(root)
 	require.NoError(t, err)
-	version := regexp.MustCompile(`(?m)^go .*`).FindString(read(t, "go.mod"))
-	write("go.mod", fmt.Appendf(nil, "module example.org/copies\n%s\n", version))
-	write("go.work", fmt.Appendf(nil, "%s\nuse .\nuse %q\n", version, tree))
+	workspace := readModFile(t, "go.work")
+	write("go.mod", fmt.Appendf(nil, "module example.org/copies\ngo %s\n", workspace.Go))
+	work := fmt.Appendf(nil, "go %s\nuse .\n", workspace.Go)
+	for _, use := range workspace.Use {
+		work = fmt.Appendf(work, "use %q\n", filepath.Join(tree, use.DiskPath))
+	}
+	write("go.work", work)
 
 	positions := token.NewFileSet()
 	for dir, examples := range publicExamples(t, positions) {

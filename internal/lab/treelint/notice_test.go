@@ -32,10 +32,14 @@ var licences = [][2]string{
 
 // NOTICE names the licence of each module that a binary of this tree contains.
 func TestNotice(t *testing.T) {
-	t.Run("examples", func(t *testing.T) { checkNotice(t, "examples") })
+	t.Run("examples", func(t *testing.T) {
+		for _, folder := range []string{"examples", "examples/cluster", "examples/video"} {
+			checkNotice(t, folder)
+		}
+	})
 	t.Run("kubernetes", func(t *testing.T) {
 		skip.Long(t, "it downloads client-go")
-		checkNotice(t, nested)
+		checkNotice(t, "examples/kubernetes")
 	})
 }
 

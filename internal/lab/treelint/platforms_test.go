@@ -22,9 +22,9 @@ import (
 // The type checker finds that out in seconds, where the compiler would spend minutes on the dependencies.
 func TestOtherPlatforms(t *testing.T) {
 	skip.Long(t, "it reads all dependencies")
-	library := []string{"./dpr/...", "./lb/...", "./loadinfo/..."}
-	checkTypes(t, "linux/386", "./...")
-	checkTypes(t, "darwin/arm64", "./...")
+	library := []string{"./dpr/...", "./dpr/node/nodetest", "./lb/...", "./loadinfo/..."}
+	checkTypes(t, "linux/386", "work")
+	checkTypes(t, "darwin/arm64", "work")
 	checkTypes(t, "darwin/arm64", append([]string{"-test"}, library...)...)
 	checkTypes(t, "windows/amd64", append(library, "./examples/cluster", "./examples/router", "./examples/webserver")...)
 }
@@ -51,7 +51,7 @@ func checkTypes(t *testing.T, platform string, arguments ...string) {
 	system, architecture, _ := strings.Cut(platform, "/")
 	list := exec.Command("go", append([]string{"list", "-deps", "-json=ImportPath,Dir,GoFiles,ImportMap,Module"}, arguments...)...)
 	list.Dir, list.Stderr = root, t.Output()
-	list.Env = append(os.Environ(), "GOOS="+system, "GOARCH="+architecture, "CGO_ENABLED=0")
+	list.Env = append(os.Environ(), "GOOS="+system, "GOARCH="+architecture, "CGO_ENABLED=0", "GOWORK=")
 	out, err := list.Output()
 	require.NoError(t, err)
 	positions, checked := token.NewFileSet(), map[string]*types.Package{"unsafe": types.Unsafe}

@@ -105,7 +105,7 @@ func isIgnoredFolder(name string) bool {
 // platform.
 func addNeeded(t *testing.T, g graph, module string) {
 	t.Helper()
-	out := goList(t, ".", "-e", "-deps", "-json=ImportPath,Imports,Standard", "./...")
+	out := goList(t, ".", "-e", "-deps", "-json=ImportPath,Imports,Standard", "work")
 	for dec := json.NewDecoder(strings.NewReader(out)); dec.More(); {
 		var pkg struct {
 			ImportPath string
