@@ -65,14 +65,14 @@ func CheckOwner(conn net.Conn) error {
 	owner := userAt(conn)
 	self := os.Geteuid()
 	if !mayInspect(self, owner) {
-		return fmt.Errorf("the socket %v belongs to user %d, and is closed to you: use sudo", conn.RemoteAddr(), owner)
+		return fmt.Errorf("the socket %v belongs to user %d, and is closed to you: %w", conn.RemoteAddr(), owner, ErrNeedsRoot)
 	}
 	if owner == self {
 		return nil
 	}
 	link, _ := netlink.LinkByName(datapath.TUNName) // nil if there is no router
 	if tun, ok := link.(*netlink.Tuntap); !ok || int(tun.Owner) != owner {
-		return fmt.Errorf("the socket %v belongs to user %d, who has no router here: if you trust that program, run this command as that user", conn.RemoteAddr(), owner)
+		return fmt.Errorf("the socket %v belongs to user %d, who has no router here: %w", conn.RemoteAddr(), owner, ErrStranger)
 	}
 	return nil
 }

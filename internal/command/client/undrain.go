@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,20 +28,21 @@ func undrainCommand() *cobra.Command {
 		Long: `End the drain of a host, and those of all its services. With --service, end only the drain of that service.
 With --wait, the drain ends only once each server counts as healthy, and has passed a check that began after
 this command. Services of weight 0 are skipped. The command then succeeds as soon as all running peers know of
-that. Otherwise it fails with the reason, and the host stays drained. The peers have ten seconds beyond --timeout.`,
+that. Otherwise it fails with the reason, and the host stays drained. The peers have ten seconds beyond --timeout.
+--wait also waits for the host's router to start, as it must after the restart of a program that embeds the router.`,
 	}
-	findTarget := targetFlags(cmd)
+	readTarget := targetFlags(cmd)
 	wait := cmd.Flags().Bool("wait", false, "wait until its servers pass their checks, and then until its peers know")
-	timeout := cmd.Flags().Duration("timeout", time.Minute, "with --wait: wait at most this long for the checks")
+	cmd.Flags().Duration("timeout", time.Minute, "with --wait: wait at most this long for the router and the checks")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		t, err := findTarget(args, status.Drain{})
+		t, err := readTarget()
 		if err != nil {
 			return err
 		}
 		var h *inspect.Host
 		if *wait {
-			h, err = t.undrainWhenHealthy(cmd.Context(), *timeout)
-		} else {
+			h, err = t.undrainWhenHealthy(cmd.Context(), args)
+		} else if _, err = t.findHost(cmd.Context(), args, status.Drain{}); err == nil {
 			h, err = t.set(cmd.Context(), status.Drain{})
 		}
 		if err != nil {
@@ -87,25 +89,17 @@ const (
 	peersTimeout = 10 * time.Second
 )
 
-// undrainWhenHealthy is "undrain --wait". It returns the host's view afterwards.
-func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Duration) (*inspect.Host, error) {
+// undrainWhenHealthy is "undrain --wait". It finds the target's host, and returns that host's view afterwards.
+func (t *drainTarget) undrainWhenHealthy(ctx context.Context, args []string) (*inspect.Host, error) {
 	began := time.Now()
-	first, err := t.view(ctx)
+	first, err := t.awaitRouter(ctx, args)
 	if err != nil {
 		return nil, err
 	}
 	former := t.drainsAt(first)
-
-	var latest *inspect.Host
-	err = retry(ctx, timeout, func() (err error) {
-		waited := time.Since(began) // before the call, so that its delay cannot make an old check look new
-		if latest, err = t.view(ctx); err != nil {
-			return err
-		}
-		return t.checkServers(latest, waited)
-	})
+	latest, err := t.awaitServers(ctx, began)
 	switch {
-	case err != nil && len(former) == 0:
+	case err != nil && len(t.drainsAt(cmp.Or(latest, first))) == 0:
 		return nil, fmt.Errorf("%s was not drained, and %w", t, err)
 	case err != nil:
 		return nil, fmt.Errorf("the drain of %s was not ended: %w", t, err)
@@ -114,12 +108,18 @@ func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Durati
 		return nil, fmt.Errorf("the drain of %s was not ended, since somebody has changed it meanwhile: see \"carom status\"", t)
 	}
 
-	after, err := t.set(ctx, status.Drain{})
-	if err == nil {
-		err = retry(ctx, peersTimeout, func() error { return t.checkPeers(ctx, latest) })
-	}
-	if err == nil {
-		return after, nil
+	for err == nil {
+		var after *inspect.Host
+		if after, err = t.set(ctx, status.Drain{}); err == nil {
+			err = retry(ctx, time.Now().Add(peersTimeout), func() error { return t.checkPeers(ctx, latest) })
+		}
+		if err == nil {
+			return after, nil
+		}
+		// The router may have been that of a program which was about to end. Its successor's server then needs a check, too.
+		if time.Now().Before(t.Deadline) && t.hasEnded(ctx, latest) {
+			latest, err = t.awaitServers(ctx, began)
+		}
 	}
 	restoring, cancel := context.WithTimeout(context.WithoutCancel(ctx), peersTimeout)
 	defer cancel()
@@ -127,6 +127,38 @@ func (t drainTarget) undrainWhenHealthy(ctx context.Context, timeout time.Durati
 		return nil, fmt.Errorf("the drain of %s may have ended, although %w: it could not be restored: %w", t, err, failure)
 	}
 	return nil, fmt.Errorf("the undrain of %s was taken back: %w", t, err)
+}
+
+// awaitRouter is findHost, which it repeats until the deadline while the host's router may be starting.
+func (t *drainTarget) awaitRouter(ctx context.Context, args []string) (h *inspect.Host, err error) {
+	_ = retry(ctx, t.Deadline, func() error { // err has the result
+		if h, err = t.findHost(ctx, args, status.Drain{}); mayBeStarting(err) {
+			return err
+		}
+		return nil
+	})
+	return h, err
+}
+
+// awaitServers waits until the target's servers have each passed a check that began after a time, or until the deadline.
+// It returns the last view that it has got, if any.
+func (t drainTarget) awaitServers(ctx context.Context, after time.Time) (latest *inspect.Host, err error) {
+	err = retry(ctx, t.Deadline, func() error {
+		waited := time.Since(after) // before the call, so that its delay cannot make an old check look new
+		h, err := t.view(ctx)
+		if err != nil {
+			return err
+		}
+		latest = h
+		return t.checkServers(h, waited)
+	})
+	return latest, err
+}
+
+// hasEnded reports whether the router that gave a view has been replaced, or no longer answers.
+func (t drainTarget) hasEnded(ctx context.Context, router *inspect.Host) bool {
+	now, err := t.view(ctx)
+	return mayBeStarting(err) || err == nil && !now.Since.Equal(router.Since)
 }
 
 // wholeHost stands for a service's name in the result of drainsAt.
@@ -144,8 +176,7 @@ func (t drainTarget) drainsAt(h *inspect.Host) map[string]status.Drain {
 }
 
 // retry calls check until it succeeds, or until the time is up. It returns the last result.
-func retry(ctx context.Context, timeout time.Duration, check func() error) error {
-	deadline := time.Now().Add(timeout)
+func retry(ctx context.Context, deadline time.Time, check func() error) error {
 	for {
 		err := check()
 		if err == nil || time.Now().After(deadline) || !cadence.Sleep(ctx, undrainPollInterval) {
