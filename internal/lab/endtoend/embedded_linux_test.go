@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -107,4 +108,22 @@ func TestProgramWithoutRouter(t *testing.T) {
 	require.ErrorIs(t, second.Status().Alone, node.ErrRouterRunning)
 	require.NoError(t, first.Close())
 	h.awaitOutput("status", `(?m)^a +\w+ +v0.1.0 +bpf`)
+}
+
+// A program that has started beside the command leaves the router to it, and gets it only by a restart of its own.
+func TestProgramLeavesTheRouterToTheCommand(t *testing.T) {
+	t.Parallel()
+	h := newLAN(t, "a").hosts[0]
+	h.startRouter()
+	program := h.embed(node.Userspace)
+	h.stopRouter(unix.SIGTERM)
+	err := program.WaitReady(t.Context())
+	require.ErrorIs(t, err, node.ErrRouterRunning)
+	require.ErrorContains(t, err, "the carom command")
+	h.startRouter()
+
+	h.stopRouter(unix.SIGKILL)
+	require.NoError(t, program.Close())
+	program = h.embed(node.Userspace)
+	require.Eventually(t, func() bool { return program.Status().Alone == nil }, waitLimit, pollInterval)
 }

@@ -68,6 +68,28 @@ func (s *Supervisor) closeTUN() {
 	}
 }
 
+// openFirstRouter is openRouter for a node that starts. Only a required router may delay the program.
+func (s *Supervisor) openFirstRouter() (*controlplane.Run, error) {
+	isRequired := s.spec.Load().RequireRouter
+	if s.mayCommandReturn() {
+		if !isRequired {
+			return nil, errCommandMayReturn
+		}
+		s.awaitCommand(context.Background())
+	}
+	r, err := s.openRouter()
+	if !errors.Is(err, platform.ErrRouterRunning) {
+		return r, err
+	}
+	if isRequired && s.awaitDyingRouter() {
+		return s.openRouter()
+	}
+	if !isRequired && s.isCommandRunning() {
+		err = errCommandHasRouter
+	}
+	return nil, err
+}
+
 // openRouter opens a router and makes it the node's, but does not run it. If this host's address was not found before,
 // it first looks again, and keeps the result.
 func (s *Supervisor) openRouter() (*controlplane.Run, error) {
@@ -118,14 +140,21 @@ func (s *Supervisor) awaitDyingRouter() bool {
 // willRetry reports whether the node expects to get a router without a change of the configuration. That is so if this
 // node has had a router before, or has ever found that another process has the router or one of its ports. A later
 // failure may pass, so it does not end that expectation. A missing address does not count, although reopenRouter keeps
-// looking for one.
-func (s *Supervisor) willRetry() bool { return s.hadRouter.Load() || s.wasBlocked.Load() }
+// looking for one. A node that has seen the command's router never tries again.
+func (s *Supervisor) willRetry() bool {
+	_, why := s.CurrentRun()
+	return why != errCommandHasRouter && (s.hadRouter.Load() || s.wasBlocked.Load())
+}
 
 // reopenRouter waits until the reason why there is no router may be gone, and tries again. It returns errLeft
 // if the node is closed first.
 func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlplane.Run, err error) {
 	err = s.namespace.Do(func() (err error) {
 		switch {
+		case why == errCommandHasRouter:
+			<-s.stopped.Done()
+		case why == errCommandMayReturn:
+			s.awaitCommand(s.stopped)
 		case errors.Is(why, platform.ErrRouterRunning):
 			s.awaitOtherRouter()
 		case s.spec.Load().AddrErr != nil:
@@ -146,6 +175,9 @@ func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlpla
 		if s.stopped.Err() != nil {
 			return errLeft
 		}
+		if s.isCommandRunning() {
+			return errCommandHasRouter
+		}
 		r, err = s.openRouter()
 		if err == nil {
 			s.spec.Load().Logger.Info("this program has now started its router")
@@ -158,10 +190,10 @@ func (s *Supervisor) reopenRouter(why error, pause time.Duration) (r *controlpla
 	return r, err
 }
 
-// awaitOtherRouter waits until another program's router has ended, or this node is closed.
+// awaitOtherRouter waits until another program's router has ended or turns out to be the command's, or this node is closed.
 func (s *Supervisor) awaitOtherRouter() {
 	for cadence.Sleep(s.stopped, pollInterval) {
-		if !s.machine.IsRouterRunning() {
+		if !s.machine.IsRouterRunning() || s.isCommandRunning() {
 			return
 		}
 	}
@@ -203,7 +235,7 @@ const panicTimeout = 10 * time.Second
 
 // serveAlone records why there is no router, and logs that unless the reason is the same as before.
 func (s *Supervisor) serveAlone(why error) {
-	if errors.Is(why, platform.ErrRouterRunning) || platform.IsPortInUse(why) {
+	if errors.Is(why, platform.ErrRouterRunning) || platform.IsPortInUse(why) || why == errCommandMayReturn {
 		s.wasBlocked.Store(true)
 	}
 	if _, was := s.CurrentRun(); was != nil && was.Error() == why.Error() {
@@ -213,6 +245,11 @@ func (s *Supervisor) serveAlone(why error) {
 	level := slog.LevelWarn
 	text := "connections are not shared with the peers: this host serves all its own clients"
 	switch {
+	case why == errCommandHasRouter:
+		text = "this program serves without a router until it is restarted"
+	case why == errCommandMayReturn:
+		level = slog.LevelInfo
+		text = "this program starts its router in a few seconds, unless the carom command does"
 	case errors.Is(why, platform.ErrRouterRunning):
 		level = slog.LevelInfo // An upgrade often starts the new program before the old one ends.
 		text = "this program serves without a router, and starts its own when the other one ends"

@@ -55,7 +55,7 @@ type Supervisor struct {
 	source       spec.Source   // has made the specification, and is asked again while that lacks an address
 	reconfigured chan struct{} // signalled after each change
 	hadRouter    atomic.Bool   // a router has been opened at least once
-	wasBlocked   atomic.Bool   // another process has had the router or one of its ports at least once
+	wasBlocked   atomic.Bool   // another process has had the router or one of its ports at least once, or may be about to
 	// isTUNTaken says that parts have been opened. The first ones close the program's TUN, even if their router never runs.
 	isTUNTaken bool
 
@@ -101,10 +101,7 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 			"the new name counts after a reboot, or if it is set as the ID", "id", sp.ID, "hostname", first.ID)
 	}
 	s.spec.Store(sp)
-	r, err := s.openRouter() // on the caller's thread, which decides the network namespace
-	if sp.RequireRouter && errors.Is(err, platform.ErrRouterRunning) && s.awaitDyingRouter() {
-		r, err = s.openRouter()
-	}
+	r, err := s.openFirstRouter() // on the caller's thread, which decides the network namespace
 	if err != nil {
 		// An error that names a field of the Config is a mistake, with two exceptions. A port that is in use may become
 		// free. And with an error of FindObstacle, such as for a loopback address, the host can still serve alone.

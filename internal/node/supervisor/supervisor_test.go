@@ -37,10 +37,15 @@ type fakeMachine struct {
 	failures []error                  // the results of the next attempts; the attempts after them succeed
 	attempts []time.Time              // when OpenParts was called
 	device   *datapathtest.NullDevice // that of the latest router
+
+	hasOtherRouter, isCommands atomic.Bool // another process has the router, and is known to be the command
+	hadCommand                 bool        // the router before the node's start was the command's
 }
 
-func (*fakeMachine) IsSimulated() bool     { return true }
-func (*fakeMachine) IsRouterRunning() bool { return false }
+func (*fakeMachine) IsSimulated() bool                  { return true }
+func (m *fakeMachine) IsRouterRunning() bool            { return m.hasOtherRouter.Load() }
+func (m *fakeMachine) IsCommandRunning() bool           { return m.IsRouterRunning() && m.isCommands.Load() }
+func (m *fakeMachine) MayCommandReturn(*spec.Spec) bool { return m.hadCommand }
 
 // fail sets the results of the next attempts.
 func (m *fakeMachine) fail(failures ...error) *fakeMachine {
@@ -55,6 +60,9 @@ func (m *fakeMachine) OpenParts(sp *spec.Spec, _ *resolve.Cache) (platform.Parts
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.attempts = append(m.attempts, time.Now())
+	if m.IsRouterRunning() {
+		return platform.Parts{}, platform.ErrRouterRunning
+	}
 	if len(m.failures) > 0 {
 		err := m.failures[0]
 		m.failures = m.failures[1:]

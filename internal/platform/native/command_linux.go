@@ -1,0 +1,59 @@
+package native
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/node/spec"
+)
+
+// This file tells the command's router from that of a program. Each router gives its TUN an alternative name, which
+// "ip link" shows. Setting one takes CAP_NET_ADMIN, while all users and containers in the network namespace can read it.
+// Other releases read the names, so they must not change.
+const (
+	commandAltName = "carom-of-command"
+	programAltName = "carom-of-program"
+)
+
+// markTUN gives the router's TUN its alternative name. After a failure, other programs go by the name of the executable.
+func (m Machine) markTUN() {
+	name := programAltName
+	if m.IsCommand {
+		name = commandAltName
+	}
+	if link, err := netlink.LinkByName(datapath.TUNName); err == nil {
+		_ = netlink.LinkAddAltName(link, name)
+	}
+}
+
+// IsCommandRunning implements platform.CommandFinder.
+func (Machine) IsCommandRunning() bool {
+	who, _ := bpf.FindRouter() // first, since a router has marked its TUN by the time that this finds it
+	link, err := netlink.LinkByName(datapath.TUNName)
+	return err == nil && isCommand(link.Attrs().AltNames, who, filepath.Base(os.Args[0]))
+}
+
+// isCommand judges a router by its TUN's alternative names. The release v0.1.0 sets none. For its routers, the name of the
+// executable decides, with which bpf.FindRouter's description ends. self is the name of this process's executable.
+func isCommand(altNames []string, who, self string) bool {
+	if slices.Contains(altNames, programAltName) {
+		return false
+	}
+	executable := who[strings.LastIndex(who, " ")+1:]
+	return slices.Contains(altNames, commandAltName) || strings.Contains(executable, "carom") && executable != self
+}
+
+// MayCommandReturn implements platform.CommandFinder. The command usually runs as a user of its own, so that a program
+// sees its BPF programs, but cannot read its checkpoint.
+func (m Machine) MayCommandReturn(sp *spec.Spec) bool {
+	if m.IsCommand || !sp.KeepsState() || m.IsRouterRunning() {
+		return false
+	}
+	return m.ReadCheckpoint(sp) == nil && findForeignPrograms(sp) != ""
+}
