@@ -110,8 +110,8 @@ func (t *drainTarget) undrainWhenHealthy(ctx context.Context, args []string) (*i
 
 	for err == nil {
 		var after *inspect.Host
-		if after, err = t.set(ctx, status.Drain{}); err == nil {
-			err = retry(ctx, time.Now().Add(peersTimeout), func() error { return t.checkPeers(ctx, latest) })
+		if _, err = t.set(ctx, status.Drain{}); err == nil {
+			after, err = t.awaitPeers(ctx, latest)
 		}
 		if err == nil {
 			return after, nil
@@ -153,6 +153,18 @@ func (t drainTarget) awaitServers(ctx context.Context, after time.Time) (latest 
 		return t.checkServers(h, waited)
 	})
 	return latest, err
+}
+
+// awaitPeers waits until all running hosts know that the target is back. It returns the view of the target's host at that
+// time, since a new router may have been joining before.
+func (t drainTarget) awaitPeers(ctx context.Context, target *inspect.Host) (after *inspect.Host, err error) {
+	err = retry(ctx, time.Now().Add(peersTimeout), func() (err error) {
+		if err = t.checkPeers(ctx, target); err == nil {
+			after, err = t.view(ctx)
+		}
+		return err
+	})
+	return after, err
 }
 
 // hasEnded reports whether the router that gave a view has been replaced, or no longer answers.
