@@ -18,8 +18,8 @@ import (
 const commandRestartTime = 4 * time.Second
 
 var (
-	errCommandHasRouter = fmt.Errorf("node: %w, or was: that of the carom command, which no program succeeds: list this program's "+
-		"services in the command's file, or switch the command off and restart this program", platform.ErrRouterRunning)
+	errCommandHasRouter = fmt.Errorf("node: %w, or has been: it is the carom command's, which no program takes over: "+
+		"list this program's services in the command's file, or switch the command off and restart this program", platform.ErrRouterRunning)
 	errCommandMayReturn = errors.New("node: the last router on this host may have been that of the carom command, which may be restarting")
 )
 
