@@ -127,3 +127,25 @@ func TestProgramLeavesTheRouterToTheCommand(t *testing.T) {
 	program = h.embed(node.Userspace)
 	require.Eventually(t, func() bool { return program.Status().Alone == nil }, waitLimit, pollInterval)
 }
+
+// A program that starts after the command has crashed first lets the command return.
+func TestProgramAwaitsTheCommand(t *testing.T) {
+	t.Parallel()
+	h := newLAN(t, "a").hosts[0]
+	h.config["datapath"] = "userspace"
+	h.startRouter()
+	h.awaitPeers(0)
+	h.stopRouter(unix.SIGKILL)
+	log := logtest.New(t, "program")
+	require.NoError(t, h.Do(func() error {
+		n, err := node.Start(node.Config{
+			Addr: h.Addr4(), Keys: []string{"00112233445566778899aabbccddeeff"}, Datapath: node.Userspace,
+			Services: []node.Service{{Name: "web", Port: 80}}, Logger: log.Logger(),
+		})
+		if err != nil {
+			return err
+		}
+		return n.Close()
+	}))
+	require.Contains(t, log.String(), "unless the carom command does")
+}

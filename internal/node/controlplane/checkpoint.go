@@ -22,6 +22,7 @@ import (
 // It is not a file, since it must live and die with the flows that it explains.
 type checkpoint struct {
 	spec.Legacy
+	platform.Origin
 	Written time.Time        `json:"written"`
 	Records []cluster.Record `json:"records"`
 	// DefaultID is the ID by which the peers know this host at Addr. Both are zero if the ID was configured.
@@ -54,11 +55,11 @@ type checkpointer struct {
 }
 
 // update encodes the checkpoint again if that is due, or if the endpoints have changed.
-func (c *checkpointer) update(host *spec.Identity, out *cluster.Output, endpoints []dpr.Service) {
+func (c *checkpointer) update(host *spec.Identity, origin platform.Origin, out *cluster.Output, endpoints []dpr.Service) {
 	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
 		return
 	}
-	saved := checkpoint{Legacy: spec.NewLegacy(host.Cluster, endpoints), Written: out.Now, Records: out.Records(out.Now)}
+	saved := checkpoint{Legacy: spec.NewLegacy(host.Cluster, endpoints), Origin: origin, Written: out.Now, Records: out.Records(out.Now)}
 	if host.HasDefaultID {
 		saved.DefaultID = host.ID
 		saved.Addr = host.Addr

@@ -1,6 +1,7 @@
 package native
 
 import (
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/node/spec"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // This file tells the command's router from that of a program. Each router gives its TUN an alternative name, which
@@ -39,7 +41,7 @@ func (Machine) IsCommandRunning() bool {
 	return err == nil && isCommand(link.Attrs().AltNames, who, filepath.Base(os.Args[0]))
 }
 
-// isCommand judges a router by its TUN's alternative names. The release v0.1.0 sets none. For its routers, the name of the
+// isCommand judges a router by its TUN's alternative names. The releases up to v0.2.0 set none. For their routers, the name of the
 // executable decides, with which bpf.FindRouter's description ends. self is the name of this process's executable.
 func isCommand(altNames []string, who, self string) bool {
 	if slices.Contains(altNames, programAltName) {
@@ -49,11 +51,15 @@ func isCommand(altNames []string, who, self string) bool {
 	return slices.Contains(altNames, commandAltName) || strings.Contains(executable, "carom") && executable != self
 }
 
-// MayCommandReturn implements platform.CommandFinder. The command usually runs as a user of its own, so that a program
-// sees its BPF programs, but cannot read its checkpoint.
+// MayCommandReturn implements platform.CommandFinder. The last checkpoint says whose router has written it. But if the
+// command runs with BPF as another user, a program sees only its BPF programs.
 func (m Machine) MayCommandReturn(sp *spec.Spec) bool {
 	if m.IsCommand || !sp.KeepsState() || m.IsRouterRunning() {
 		return false
 	}
-	return m.ReadCheckpoint(sp) == nil && findForeignPrograms(sp) != ""
+	var last platform.Origin
+	if json.Unmarshal(m.ReadCheckpoint(sp), &last) == nil {
+		return last.IsCommand
+	}
+	return findForeignPrograms(sp) != ""
 }
