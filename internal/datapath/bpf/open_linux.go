@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
@@ -43,7 +42,7 @@ func newDatapath(host *network.Host, cfg Config) *Datapath {
 		router:        router,
 		sweeper:       newSweeper(host.Sockets, router, cfg.Log),
 		state:         datapath.State{Services: cfg.Services},
-		inheritedWait: map[string]time.Time{},
+		inheritedWait: map[string]datapath.Wait{},
 		ifaces:        &interfaces{network: host, log: cfg.Log, services: cfg.Services, tunName: cfg.TUN},
 		slots:         slotTable{hosts: map[uint32]slotHost{}},
 	}

@@ -27,8 +27,8 @@ type restorer struct {
 	services []dpr.Service
 
 	// The restorer fills these.
-	hosts map[uint32]slotHost  // by slot
-	waits map[string]time.Time // by service, until when its new flows wait for a router
+	hosts map[uint32]slotHost      // by slot
+	waits map[string]datapath.Wait // by service, how long its new flows wait for a router
 }
 
 // restorePinned takes over the peers and flows that an earlier process has left.
@@ -105,9 +105,10 @@ func (r *restorer) restoreWait(dir string) error {
 	names, err := endpoints(r.services, maxEndpoints)
 	r.progs.treatments = make(map[string]datapath.Treatment)
 	for e, name := range names {
-		if r.progs.services[e.key()].NeedsRouter != 0 {
-			r.waits[name] = until
-			r.progs.treatments[name] = datapath.Treatment{NeedsRouter: true}
+		if need := r.progs.services[e.key()].NeedsRouter; need != 0 {
+			isBrief := need == needsRouterBriefly
+			r.waits[name] = datapath.Wait{Until: until, IsBrief: isBrief}
+			r.progs.treatments[name] = datapath.Treatment{NeedsRouter: true, WaitsBriefly: isBrief}
 		}
 	}
 	return err

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flow/batchsize"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -50,12 +51,24 @@ func (progs *programs) setServices(services []dpr.Service, holds map[datapathAdd
 			LoadIndex: progs.nat.loadIndex(name),
 		}
 		s.SharedMtu = uint32(progs.shared[e.addr.Unmap()])
-		if progs.treatments[name].NeedsRouter {
-			s.NeedsRouter = 1
-		}
+		s.NeedsRouter = encodeNeed(progs.treatments[name])
 		entries[e.key()] = s
 	}
 	return progs.putServices(entries)
+}
+
+// needsRouterBriefly is NEEDS_ROUTER_BRIEFLY in src/maps.h.
+const needsRouterBriefly = 2
+
+// encodeNeed returns a service's needs_router.
+func encodeNeed(t datapath.Treatment) uint32 {
+	switch {
+	case !t.NeedsRouter:
+		return 0
+	case t.WaitsBriefly:
+		return needsRouterBriefly
+	}
+	return 1
 }
 
 // putServices makes the map of services equal to want, after filling in what follows from their addresses.

@@ -200,7 +200,10 @@ func (r *ruleset) writeOwn(t *table) {
 	t.AddRule("own", isUDP, nft.In(t.tuple(), setOutgoing), nft.Accept)
 	for _, s := range r.Services {
 		target := nft.GoTo("servable")
-		if r.Treatments[s.Name].NeedsRouter {
+		if treatment := r.Treatments[s.Name]; treatment.NeedsRouter {
+			if treatment.WaitsBriefly {
+				t.addOwnRule("own", r.interfaces, s.Addrs, nft.Protocol(byte(s.Proto)), toPortOf(s), isBriefWaitOver, target)
+			}
 			target = nft.GoTo("needs_router")
 		}
 		t.addOwnRule("own", r.interfaces, s.Addrs, nft.Protocol(byte(s.Proto)), toPortOf(s), target)

@@ -33,11 +33,11 @@ func Open(r *Rules, sockets userspace.Sockets) (*Datapath, error) {
 func (d *Datapath) InheritedCheckpoint() []byte { return d.inherited.Checkpoint }
 
 // InheritedWait implements datapath.Datapath.
-func (d *Datapath) InheritedWait(service string) time.Time {
-	if d.inherited.Treatments[service].NeedsRouter {
-		return d.inheritedWait
+func (d *Datapath) InheritedWait(service string) datapath.Wait {
+	if t := d.inherited.Treatments[service]; t.NeedsRouter {
+		return datapath.Wait{Until: d.inheritedWait, IsBrief: t.WaitsBriefly}
 	}
-	return time.Time{}
+	return datapath.Wait{}
 }
 
 // Apply implements datapath.Datapath.

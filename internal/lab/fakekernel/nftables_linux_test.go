@@ -101,7 +101,7 @@ func (tr trial) enterPhase(t *testing.T, host *lab.Host, d *steer.Device) {
 			d.FailOpen()
 		}
 		// The set fresh expires first. If it is still filled at the end, the others were read in time.
-		for _, name := range []string{"alive", "awaited", "fail_open", "fresh"} {
+		for _, name := range []string{"alive", "awaited", "awaited_briefly", "fail_open", "fresh"} {
 			assert.NoError(t, host.Do(func() (err error) {
 				found[name], err = conn.GetSetElements(&nftables.Set{Table: tab, Name: name})
 				return err

@@ -165,7 +165,8 @@ func (r *Rules) arriveAtOwn(p *packet) Verdict {
 	case collides && !p.hasFlags(header.RST, header.RST):
 		return r.capture()
 	case !r.isFilled(fresh):
-		waits := isNew && service.NeedsRouter && r.isFilled(awaited)
+		isCutShort := service.WaitsBriefly && !r.isFilled(awaitedBriefly)
+		waits := isNew && service.NeedsRouter && r.isFilled(awaited) && !isCutShort
 		stillCollides := collides && r.isFilled(alive)
 		if waits || stillCollides {
 			return Dropped

@@ -14,14 +14,15 @@ import (
 type set uint8
 
 const (
-	fresh    set = iota // filled while the router runs
-	alive               // filled while it runs, or may soon be back
-	awaited             // filled while new flows may wait for it
-	failOpen            // filled while it is overloaded
-	sampled             // filled after it has got a SYN-ACK; it stands for a rate limit
-	leases              // the claimed UDP flows
-	served              // the UDP flows that this host's servers have answered
-	answered            // those of which the engine has lately got a reply
+	fresh          set = iota // filled while the router runs
+	alive                     // filled while it runs, or may soon be back
+	awaited                   // filled while new flows may wait for it
+	awaitedBriefly            // the same for the services that wait briefly
+	failOpen                  // filled while it is overloaded
+	sampled                   // filled after it has got a SYN-ACK; it stands for a rate limit
+	leases                    // the claimed UDP flows
+	served                    // the UDP flows that this host's servers have answered
+	answered                  // those of which the engine has lately got a reply
 )
 
 // Package steer has these only on Linux.
@@ -83,6 +84,7 @@ func (r *Rules) Heartbeat() {
 	r.put(alive, steer.Tuple{}, aliveTimeout)
 	if r.state.RenewsWait {
 		r.put(awaited, steer.Tuple{}, flow.MaxRestartTime)
+		r.put(awaitedBriefly, steer.Tuple{}, flow.BriefWait)
 	}
 }
 
@@ -98,6 +100,9 @@ func (r *Rules) EndFreshness() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.expiries, element{set: fresh})
+	if r.state.RenewsWait {
+		r.put(awaitedBriefly, steer.Tuple{}, flow.BriefWait)
+	}
 }
 
 // Add implements userspace.TupleSet.

@@ -22,6 +22,9 @@ const volatile struct addr foreign_source6 = {};
 const volatile __u64 syn_interval = 0;
 const volatile __u64 syn_burst = 0;
 
+/* In nanoseconds; see datapath.BriefLead. */
+const volatile __u64 brief_lead = 0;
+
 /* After so long without a heartbeat, the engine gets nothing new: the kernel serves SYNs,
  * datagrams and packets that cannot be classified. In nanoseconds. */
 #define HEARTBEAT_TIMEOUT_NS 500000000LL

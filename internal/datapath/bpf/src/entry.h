@@ -104,13 +104,21 @@ static __always_inline int pass_unplaced(struct packet *p, enum stat stat, enum 
 	return pass(stat);
 }
 
+/* waits_for_router tells whether a service's new flows still wait for the next router. */
+static __always_inline int waits_for_router(struct service *s, struct router *r)
+{
+	const __u64 lead = s->needs_router == NEEDS_ROUTER_BRIEFLY ? brief_lead : 0;
+
+	return s->needs_router && bpf_ktime_get_ns() + lead < r->wait_until;
+}
+
 /* fail_open returns the verdict for a packet that no engine can take. This host serves it, unless it opens a flow that
  * has to wait for the next router. */
 static __always_inline int fail_open(struct packet *p, struct service *s, struct router *r)
 {
 	struct flow_key inner;
 
-	if (!r || !s->needs_router || bpf_ktime_get_ns() >= r->wait_until)
+	if (!r || !waits_for_router(s, r))
 		return pass_unplaced(p, STAT_FAIL_OPEN, SYN_FAILED_OPEN);
 	if (is_syn(p))
 		return drop(STAT_HELD);

@@ -1,0 +1,49 @@
+package checks
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/node/spec"
+)
+
+// A Wait says how long the new flows of a service that needs the router are dropped when there is none. Afterwards the
+// kernel treats them as it would without carom.
+type Wait uint8
+
+// The lengths of a wait.
+const (
+	FullWait  Wait = iota // flow.MaxRestartTime
+	BriefWait             // flow.BriefWait
+	NoWait
+)
+
+// chooseWait is the rule for who waits for the next router. TestWhoWaitsForTheNextRouter has all cases.
+//
+// A dropped packet tells a client nothing, while a refusal sends it to its next address at once. So a wait helps only if
+// the router is soon back, as that of the command is, or if the client has no better place to go. A program may stay away
+// for long, so its clients wait for one retransmission, which covers a quick restart.
+func (f *Facts) chooseWait(s *spec.Service, self *eligibility.Host) Wait {
+	endsWithProgram := slices.Contains(f.EndWithProgram, s.Name)
+	mayBeWrongServer := bindsClients(s) || s.MaxConnections > 0 || len(s.Backup) > 0 || self.Weight == 0 ||
+		s.RefuseIfNoneHealthy && !endsWithProgram
+	switch {
+	case !f.IsEmbedded, mayBeWrongServer, f.sharesAddr(s):
+		return FullWait
+	case s.Proto == dpr.UDP && endsWithProgram && s.Check == nil && !s.RefuseIfNoneHealthy:
+		// A datagram that waits is lost, and its client may take many seconds to repeat it. A server with a check may have
+		// to warm up, and the next router holds clients for that only if they have waited.
+		return NoWait
+	}
+	return BriefWait
+}
+
+// sharesAddr reports whether a peer has one of the service's addresses, too. The clients of that address know no other.
+func (f *Facts) sharesAddr(s *spec.Service) bool {
+	return slices.ContainsFunc(f.Cluster.Peers, func(p cluster.Peer) bool {
+		return slices.ContainsFunc(f.Own.Shared(p.Member), func(a netip.Addr) bool { return slices.Contains(s.Addrs, a) })
+	})
+}
