@@ -59,7 +59,7 @@ func (c *claims) addAll() {
 
 // describeClaim returns the Claim that describes an entry's flow to the kernel. The caller has locked the entry's shard.
 func (t *trackedFlows) describeClaim(entry *flowtable.Entry) control.Claim {
-	start := flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()}
+	start := flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: uint32(conntrack.HostOf(entry))}
 	return t.view.Load().claimOf(&entry.Key, t.SecondKey(entry), &start)
 }
 

@@ -261,8 +261,10 @@ func (r *ruleset) writeControl(t *table) {
 	t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, isTCP, nft.Ports(dstPortOffset, failOpenPort, failOpenPort),
 		heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setFailOpen), nft.Drop)
 	if r.RenewsWait {
-		t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaited),
-			heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaitedBriefly))
+		t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaited))
+	}
+	if r.RenewsWait && !r.isClosing {
+		t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaitedBriefly))
 	}
 	aliveFor := aliveTimeout
 	if r.allPackets {

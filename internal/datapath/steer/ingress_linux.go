@@ -209,8 +209,12 @@ func (r *ruleset) writeOwn(t *table) {
 		t.addOwnRule("own", r.interfaces, s.Addrs, nft.Protocol(byte(s.Proto)), toPortOf(s), target)
 	}
 
-	t.AddRule("servable", failOpen, isSYN, collides, nft.Drop)
-	t.AddRule("servable", failOpen, isSYN, nft.Accept)
+	takesSYNs := failOpen
+	if r.isClosing {
+		takesSYNs = fresh
+	}
+	t.AddRule("servable", takesSYNs, isSYN, collides, nft.Drop)
+	t.AddRule("servable", takesSYNs, isSYN, nft.Accept)
 	t.AddRule("servable", isTCP, nft.GoTo("own_tcp"))
 	// A flow that has begun without the engine stays with the kernel, until the engine can learn of it from a reply.
 	t.AddRule("servable", collides, tryCapture)

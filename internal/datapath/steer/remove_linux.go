@@ -33,31 +33,26 @@ func (d *Device) Release(keep bool) error {
 	if !keep {
 		return removeAll(d.nft, &d.interfaces)
 	}
-	return errors.Join(netdev.removeTable(d.nft, spareTable), d.interfaces.removeResetFilters(), d.endFreshness(false))
+	return errors.Join(netdev.removeTable(d.nft, spareTable), d.interfaces.removeResetFilters(), d.endFreshness())
 }
 
 // Pause ends the heartbeats for good, so that the kernel treats packets as it does without a router. Flows can still be
-// added and deleted. Call it before Release, or the packets that come meanwhile are lost. Each call
-// renews the brief wait, if heartbeats have done so.
+// added and deleted. Call it before Release, or the packets that come meanwhile are lost.
 func (d *Device) Pause() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.paused.Store(true)
 	if d.started && !d.released {
-		_ = d.endFreshness(d.rules.RenewsWait) // Release does it again, for a heartbeat that was on its way, and reports the error.
+		_ = d.endFreshness() // Release does it again, for a heartbeat that was on its way, and reports the error.
 	}
 }
 
 // endFreshness undoes the last heartbeat. The caller holds mu.
-func (d *Device) endFreshness(renewsBriefWait bool) error {
+func (d *Device) endFreshness() error {
 	var x nft.Transaction
 	for i, f := range families {
 		if d.ruleCounts[i] > 0 {
-			t := f.table(&x, tableName)
-			t.FlushSet(setFresh)
-			if renewsBriefWait {
-				t.renewBriefWait()
-			}
+			f.table(&x, tableName).FlushSet(setFresh)
 		}
 	}
 	return wrapNftError(syserr.Ignore(x.Commit(d.nft), unix.ENOENT))

@@ -18,6 +18,8 @@ func (l *loop) beginClose() {
 	mustReset := !l.connectionsSurvive()
 	if mustReset {
 		l.publish(func(st *loopState) { st.shutdown = shutdownResetting })
+	} else if !l.owner.IsStandalone() {
+		l.publish(func(st *loopState) { st.finishesRequests = true })
 	}
 	hasEndingServers := l.pickers.FindEndingServers(l.owner.IsStandalone())
 	if hasEndingServers {

@@ -118,7 +118,7 @@ func (r *Run) start(ctx context.Context) *goroutines {
 }
 
 // stop ends a router. isClosed is false if a part has failed, or the context of Execute is done. carom takes no part in a server's
-// stop, so no step waits for a connection to end. TestOrderOfAStop pins the order of the steps.
+// stop, so no step waits for a connection of this host's servers. TestOrderOfAStop pins the order of the steps.
 //
 // It neither closes the servers' listeners nor asks their clients to reconnect, since that would break streams and slow
 // requests.
@@ -150,7 +150,7 @@ func (r *Run) stop(g *goroutines, isClosed bool) error {
 	_ = r.responder.handlerCalls.Await(g.channelEnded, userfunc.Limit)
 
 	// 6. Close the datapath and the devices, which ends the packet loop. The datapath stays in the kernel if something still
-	// needs it. The next router may start from here on.
+	// needs it, and may first let redirected requests finish. The next router may start from here on.
 	r.CollectChoices()
 	err := errors.Join(g.loopErr, r.CloseParts())
 	g.packetLoop.Wait()
