@@ -14,8 +14,9 @@ import (
 )
 
 // Open loads the programs, and makes sure that they can be attached. Call it in the network namespace of host,
-// which must stay open until after Close. It changes nothing but Config.TUN, so it is harmless beside a running
-// router. Call [Datapath.Attach] next, or [Datapath.Close]. An error is one line that names the cause and the
+// which must stay open until after Close. It is harmless beside a running router: it changes only Config.TUN, and, if that
+// is datapath.TUNName, lets the clients that wait for a router wait on.
+// Call [Datapath.Attach] next, or [Datapath.Close]. An error is one line that names the cause and the
 // remedy.
 func Open(host *network.Host, cfg Config) (*Datapath, error) {
 	cfg, err := cfg.withDefaults()
@@ -70,6 +71,9 @@ func (dp *Datapath) loadPrograms() (err error) {
 		if set.pinDir, err = findPinDir(&dp.cfg); err != nil {
 			return err
 		}
+	}
+	if holdsLock := dp.cfg.TUN == datapath.TUNName; holdsLock && set.pinDir != "" {
+		dp.prolonged, _ = prolongBriefWaits(set.pinDir) // Attach reports what is wrong with the pins.
 	}
 	// The services wait for Attach, since they write to maps that a running router may share.
 	if err := set.fitMaps(dp.state.Services, dp.cfg.Log); err != nil {
@@ -189,12 +193,13 @@ func (dp *Datapath) attachPrograms() error {
 
 func (dp *Datapath) newRestorer() *restorer {
 	return &restorer{
-		progs:    dp.progs,
-		router:   dp.router,
-		log:      dp.cfg.Log,
-		services: dp.state.Services,
-		hosts:    dp.slots.hosts,
-		waits:    dp.inheritedWait,
+		progs:     dp.progs,
+		router:    dp.router,
+		log:       dp.cfg.Log,
+		services:  dp.state.Services,
+		hosts:     dp.slots.hosts,
+		prolonged: dp.prolonged,
+		waits:     dp.inheritedWait,
 	}
 }
 

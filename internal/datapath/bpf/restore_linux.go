@@ -21,10 +21,11 @@ import (
 
 // A restorer copies the maps that an earlier process has pinned into those of this one. Without pins it does nothing.
 type restorer struct {
-	progs    *programs
-	router   *routerState
-	log      *slog.Logger
-	services []dpr.Service
+	progs     *programs
+	router    *routerState
+	log       *slog.Logger
+	services  []dpr.Service
+	prolonged map[datapathEndpoint]bool // their waits were brief
 
 	// The restorer fills these.
 	hosts map[uint32]slotHost      // by slot
@@ -106,9 +107,9 @@ func (r *restorer) restoreWait(dir string) error {
 	r.progs.treatments = make(map[string]datapath.Treatment)
 	for e, name := range names {
 		if need := r.progs.services[e.key()].NeedsRouter; need != 0 {
-			isBrief := need == needsRouterBriefly
+			isBrief := need == needsRouterBriefly || r.prolonged[e.key()]
 			r.waits[name] = datapath.Wait{Until: until, IsBrief: isBrief}
-			r.progs.treatments[name] = datapath.Treatment{NeedsRouter: true, WaitsBriefly: isBrief}
+			r.progs.treatments[name] = datapath.Treatment{NeedsRouter: true, WaitsBriefly: need == needsRouterBriefly}
 		}
 	}
 	return err

@@ -11,7 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flow/batchsize"
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -55,20 +54,6 @@ func (progs *programs) setServices(services []dpr.Service, holds map[datapathAdd
 		entries[e.key()] = s
 	}
 	return progs.putServices(entries)
-}
-
-// needsRouterBriefly is NEEDS_ROUTER_BRIEFLY in src/maps.h.
-const needsRouterBriefly = 2
-
-// encodeNeed returns a service's needs_router.
-func encodeNeed(t datapath.Treatment) uint32 {
-	switch {
-	case !t.NeedsRouter:
-		return 0
-	case t.WaitsBriefly:
-		return needsRouterBriefly
-	}
-	return 1
 }
 
 // putServices makes the map of services equal to want, after filling in what follows from their addresses.
