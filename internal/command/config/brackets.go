@@ -1,0 +1,29 @@
+package config
+
+import (
+	"regexp"
+	"strings"
+
+	"go.yaml.in/yaml/v4"
+)
+
+// In brackets and braces, the library takes the last character of two kinds of values for punctuation: an IPv6 address that
+// ends in "::", and an argument "-". Files have always had both without quotes. So each gets a padding character before the
+// text is parsed, and loses it afterwards. That does no harm elsewhere, such as in quotes.
+
+// padding is a letter to YAML, and Unicode reserves it for a program's internal use.
+const padding = "\ufdd0"
+
+// ambiguousEnd matches the end of such a value, and the delimiter behind it. \B leaves out a name that ends in "-".
+var ambiguousEnd = regexp.MustCompile(`(::|\B-)([,\]}])`)
+
+func padValues(text []byte) []byte {
+	return ambiguousEnd.ReplaceAll(text, []byte("${1}"+padding+"${2}"))
+}
+
+func unpadValues(n *yaml.Node) {
+	n.Value = strings.ReplaceAll(n.Value, padding, "")
+	for _, child := range n.Content {
+		unpadValues(child)
+	}
+}
