@@ -52,7 +52,8 @@ func isCommand(altNames []string, who, self string) bool {
 }
 
 // MayCommandReturn implements platform.CommandFinder. The last checkpoint says whose router has written it. But if the
-// command runs with BPF as another user, a program sees only its BPF programs.
+// command runs with BPF as another user, a program sees only that the interface has BPF programs. Those may as well be
+// other software's, and the program then waits in vain.
 func (m Machine) MayCommandReturn(sp *spec.Spec) bool {
 	if m.IsCommand || !sp.KeepsState() || m.IsRouterRunning() {
 		return false

@@ -1,9 +1,12 @@
 package native
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 func TestWhoseRouterItIs(t *testing.T) {
@@ -21,5 +24,21 @@ func TestWhoseRouterItIs(t *testing.T) {
 		"this program, built on v0.1.0": {"", router + "carom-api", false},
 	} {
 		require.Equal(t, tt.want, isCommand([]string{tt.altName}, tt.who, "carom-api"), name)
+	}
+}
+
+func TestTheTUNSaysWhoseRouterItIs(t *testing.T) {
+	h := newHost(t)
+	seesCommand := func() (isSeen bool) {
+		require.NoError(t, h.DoWithCapabilities(0, func() error { isSeen = Machine{}.IsCommandRunning(); return nil }))
+		return isSeen
+	}
+	for _, m := range []Machine{{IsCommand: true}, {}} {
+		o := openerAt("192.0.2.1")
+		o.machine, o.tunName = m, datapath.TUNName
+		require.NoError(t, errors.Join(h.Do(o.openNetwork), h.Do(o.openUserspace)))
+		require.Equal(t, m.IsCommand, seesCommand())
+		require.NoError(t, o.parts.Close())
+		require.False(t, seesCommand(), "the router has ended")
 	}
 }
