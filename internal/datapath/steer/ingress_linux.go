@@ -99,6 +99,12 @@ func (r *ruleset) writeIngress(t *table) {
 
 	// A flow that sends while no router runs is not idle.
 	t.AddRule("capture", stale, nft.In(t.tuple(), setLeases), t.tuple(), nft.KeepInSet(setLeases, r.Timeouts.UDP))
+	// A new connection on the ports of a redirected one waits no longer than the others. That one may just have ended.
+	for _, s := range r.Services {
+		if s.Proto == dpr.TCP && r.Treatments[s.Name].WaitsBriefly {
+			t.addOwnRule("capture", r.interfaces, s.Addrs, isTCP, toPortOf(s), isSYN, isBriefWaitOver, nft.Accept)
+		}
+	}
 	t.AddRule("capture", stale, alive, nft.Drop)
 	t.AddRule("capture", tryCapture)
 	t.AddRule("try_capture", fresh, t.copyToEngine(), nft.Drop)

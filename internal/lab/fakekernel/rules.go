@@ -135,6 +135,10 @@ func (r *Rules) Arrive(b []byte) Verdict {
 		if !r.isFilled(fresh) && r.has(leases, p.tuple) { // A flow that sends while no router runs is not idle.
 			r.put(leases, p.tuple, r.state.Timeouts.UDP)
 		}
+		service, _ := r.findService(p.tuple.Proto, dst)
+		if p.isSYN() && service.WaitsBriefly && !r.isFilled(fresh) && !r.isFilled(awaitedBriefly) {
+			return Passed
+		}
 		return r.capture()
 	case r.isOwn(dst.Addr()):
 		return r.arriveAtOwn(&p)
