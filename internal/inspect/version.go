@@ -16,7 +16,13 @@ var Version = sync.OnceValue(func() string {
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		for _, m := range append([]*debug.Module{&info.Main}, info.Deps...) {
-			if m.Path == "github.com/carom-dpr/carom" && m.Version != "" {
+			if m.Path != "github.com/carom-dpr/carom" {
+				continue
+			}
+			if m.Replace != nil { // A clone need not be the release that go.mod requires.
+				m = m.Replace
+			}
+			if m.Version != "" {
 				return m.Version
 			}
 		}
