@@ -33,8 +33,9 @@ var phases = [...]phase{
 // The last bytes of the addresses. The host has own and held, and holds the latter.
 const client, own, held, peer, stranger = 1, 10, 11, 20, 30
 
-// The ports. The services at sticky and game need the router, and none is at unused.
-const web, sticky, dns, game, unused = 80, 81, 53, 7000, 83
+// The ports. The services at sticky and game need the router, as does the one at api, whose clients wait briefly. None is
+// at unused.
+const web, sticky, api, dns, game, unused = 80, 81, 82, 53, 7000, 83
 
 // A history is what has happened to a row's flow before its packet.
 type history uint8
@@ -67,13 +68,14 @@ var (
 	failsOpen      = verdicts{Captured, Passed, Passed, Passed, Passed}
 	capturedIfRuns = verdicts{Captured, Captured, Passed, Passed, Passed}
 	copiedIfRuns   = verdicts{Copied, Copied, Passed, Passed, Passed}
-	waitsBriefly   = verdicts{Captured, Captured, Dropped, Passed, Passed}
+	waitsUntilLate = verdicts{Captured, Captured, Dropped, Passed, Passed}
 	waitsUntilGone = verdicts{Captured, Captured, Dropped, Dropped, Passed}
 )
 
 var table = []row{
 	{"SYN", arrives, syn, own, web, unknown, failsOpen},
-	{"SYN that needs the router", arrives, syn, own, sticky, unknown, waitsBriefly},
+	{"SYN that needs the router", arrives, syn, own, sticky, unknown, waitsUntilLate},
+	{"SYN after a brief wait", arrives, syn, own, api, unknown, capturedIfRuns},
 	{"SYN for no service", arrives, syn, own, unused, unknown, neverSteered},
 	{"SYN for a UDP service", arrives, syn, own, dns, unknown, neverSteered},
 	{"SYN for a stranger", arrives, syn, stranger, web, unknown, neverSteered},
@@ -81,12 +83,14 @@ var table = []row{
 	{"FIN", arrives, fin, own, web, unknown, neverSteered},
 	{"abort", arrives, abort, own, web, unknown, copiedIfRuns},
 	{"datagram", arrives, dprtest.UDP, own, dns, unknown, failsOpen},
-	{"datagram that needs the router", arrives, dprtest.UDP, own, game, unknown, waitsBriefly},
+	{"datagram that needs the router", arrives, dprtest.UDP, own, game, unknown, waitsUntilLate},
 	{"datagram of a session", arrives, dprtest.UDP, own, game, replied, capturedIfRuns},
 	{"ICMP error", arrives, icmpError, own, dns, unknown, capturedIfRuns},
 	{"reply to a probe", arrives, probeReply, own, web, unknown, capturedIfRuns},
 
 	{"claimed SYN", arrives, syn, own, web, redirected, waitsUntilGone},
+	{"claimed SYN after a brief wait", arrives, syn, own, api, redirected, capturedIfRuns},
+	{"claimed segment after a brief wait", arrives, ack, own, api, redirected, waitsUntilGone},
 	{"claimed segment", arrives, ack, own, web, redirected, waitsUntilGone},
 	{"claimed FIN", arrives, fin, own, web, redirected, waitsUntilGone},
 	{"claimed reset", arrives, reset, own, web, redirected, verdicts{Captured, Captured, Copied, Copied, Copied}},
@@ -180,11 +184,13 @@ func (tr trial) state() (s datapath.State) {
 	s.Services = []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: web, Addrs: addrs},
 		{Name: "sticky", Proto: dpr.TCP, Port: sticky, Addrs: addrs},
+		{Name: "api", Proto: dpr.TCP, Port: api, Addrs: addrs},
 		{Name: "dns", Proto: dpr.UDP, Port: dns, Addrs: addrs},
 		{Name: "game", Proto: dpr.UDP, Port: game, Addrs: addrs},
 	}
 	s.Peers = []dpr.Peer{{Addrs: []netip.Addr{tr.addr(peer)}}}
 	s.Treatments = map[string]datapath.Treatment{"sticky": {NeedsRouter: true}, "game": {NeedsRouter: true}}
+	s.Treatments["api"] = datapath.Treatment{NeedsRouter: true, WaitsBriefly: true}
 	s.RenewsWait = true
 	s.Holds = map[netip.Addr]time.Time{tr.addr(held): time.Now().Add(time.Hour)}
 	s.Timeouts = dpr.Timeouts{UDPNew: time.Hour, UDP: time.Hour}
