@@ -95,7 +95,8 @@ func (r *Rules) FailOpen() {
 	r.put(failOpen, steer.Tuple{}, datapath.FailOpenDuration)
 }
 
-// EndFreshness makes the rules treat packets as they do during a restart, until the next heartbeat.
+// EndFreshness makes the rules treat packets as they do during a restart, until the next heartbeat. It also renews the
+// brief wait, as steer.Device.BeginClose does.
 func (r *Rules) EndFreshness() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
