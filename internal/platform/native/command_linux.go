@@ -2,8 +2,6 @@ package native
 
 import (
 	"encoding/json"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -38,17 +36,16 @@ func (m Machine) markTUN() {
 func (Machine) IsCommandRunning() bool {
 	who, _ := bpf.FindRouter() // first, since a router has marked its TUN by the time that this finds it
 	link, err := netlink.LinkByName(datapath.TUNName)
-	return err == nil && isCommand(link.Attrs().AltNames, who, filepath.Base(os.Args[0]))
+	return err == nil && isCommand(link.Attrs().AltNames, who)
 }
 
-// isCommand judges a router by its TUN's alternative names. The releases up to v0.2.0 set none. For their routers, the name of the
-// executable decides, with which bpf.FindRouter's description ends. self is the name of this process's executable.
-func isCommand(altNames []string, who, self string) bool {
+// isCommand judges a router by its TUN's alternative names. The releases up to v0.2.0 set none. For their routers, the name
+// of the executable decides, with which bpf.FindRouter's description ends.
+func isCommand(altNames []string, who string) bool {
 	if slices.Contains(altNames, programAltName) {
 		return false
 	}
-	executable := who[strings.LastIndex(who, " ")+1:]
-	return slices.Contains(altNames, commandAltName) || strings.Contains(executable, "carom") && executable != self
+	return slices.Contains(altNames, commandAltName) || strings.HasSuffix(who, " carom")
 }
 
 // MayCommandReturn implements platform.CommandFinder. The last checkpoint says whose router has written it. But if the

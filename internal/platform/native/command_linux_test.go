@@ -15,15 +15,15 @@ func TestWhoseRouterItIs(t *testing.T) {
 		altName, who string
 		want         bool
 	}{
-		"the command, renamed":          {commandAltName, router + "balancer", true},
-		"the command, still starting":   {commandAltName, "", true},
-		"a program":                     {programAltName, router + "carom-api-1", false},
-		"somebody who is starting":      {"", "", false},
-		"the command of v0.1.0":         {"", router + "carom", true},
-		"a program of v0.1.0":           {"", router + "api", false},
-		"this program, built on v0.1.0": {"", router + "carom-api", false},
+		"the command, renamed":        {commandAltName, router + "balancer", true},
+		"the command, still starting": {commandAltName, "", true},
+		"a program":                   {programAltName, router + "carom", false},
+		"somebody who is starting":    {"", "", false},
+		"the command of v0.1.0":       {"", router + "carom", true},
+		"a program of v0.1.0":         {"", router + "api", false},
+		"one with a similar name":     {"", router + "api-carom-1.0", false},
 	} {
-		require.Equal(t, tt.want, isCommand([]string{tt.altName}, tt.who, "carom-api"), name)
+		require.Equal(t, tt.want, isCommand([]string{tt.altName}, tt.who), name)
 	}
 }
 
