@@ -12,17 +12,18 @@ func TestAwaitRequests(t *testing.T) {
 	const ms = time.Millisecond
 	for name, tt := range map[string]struct {
 		lasts, delay time.Duration
-		finishes     bool
+		leavesTime   bool
 	}{
-		"none is under way": {0, 0, true},
-		"a quick one":       {50 * ms, 100 * ms, true},
-		"a slow one":        {750 * ms, 800 * ms, true},
-		"a stream":          {time.Hour, 900 * ms, false},
+		"none is under way":        {0, 0, true},
+		"a quick one":              {50 * ms, 100 * ms, true},
+		"one that needs two looks": {150 * ms, 200 * ms, true},
+		"a slow one":               {750 * ms, 800 * ms, false},
+		"a stream":                 {time.Hour, 900 * ms, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				began := time.Now()
-				require.Equal(t, tt.finishes, awaitRequests(func(now time.Time) int {
+				require.Equal(t, tt.leavesTime, awaitRequests(func(now time.Time) int {
 					if now.Sub(began) < tt.lasts {
 						return 1
 					}
