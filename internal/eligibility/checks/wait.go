@@ -21,21 +21,26 @@ const (
 	NoWait
 )
 
-// chooseWait is the rule for who waits for the next router. TestWhoWaitsForTheNextRouter has all cases.
+// chooseWait is the rule for who waits for the next router. TestWhoWaitsForTheNextRouter has the cases with real
+// hosts, and TestBrokenServerKeepsTheFullWait those of a failing check.
 //
 // A dropped packet tells a client nothing, while a refusal sends it to its next address at once. So a wait helps only if
 // the router is soon back, as that of the command is, or if the client has no better place to go. A program may stay away
 // for long, so its clients wait for one retransmission, which covers a quick restart.
-func (f *Facts) chooseWait(s *spec.Service, self *eligibility.Host) Wait {
+func (f *Facts) chooseWait(s *spec.Service, self *eligibility.Host, verdict *eligibility.Verdict) Wait {
 	endsWithProgram := slices.Contains(f.EndWithProgram, s.Name)
-	mayBeWrongServer := bindsClients(s) || s.MaxConnections > 0 || len(s.Backup) > 0 || self.Weight == 0 ||
-		s.RefuseIfNoneHealthy && !endsWithProgram
+	mayBeWrongServer := bindsClients(s) || s.MaxConnections > 0 || len(s.Backup) > 0 || self.Weight == 0
+	// A server that still listens refuses nobody, however broken it is.
+	failsOwnCheck := s.Check != nil && (self.Check == eligibility.CheckFails || self.Check == eligibility.CheckTimesOut)
+	mustGetNobody := !endsWithProgram && (s.RefuseIfNoneHealthy || failsOwnCheck)
+	isPlainUDP := s.Proto == dpr.UDP && s.Check == nil && !s.RefuseIfNoneHealthy
 	switch {
-	case !f.IsEmbedded, mayBeWrongServer, f.sharesAddr(s):
+	case !f.IsEmbedded, mayBeWrongServer, mustGetNobody, f.sharesAddr(s):
 		return FullWait
-	case s.Proto == dpr.UDP && endsWithProgram && s.Check == nil && !s.RefuseIfNoneHealthy:
-		// A datagram that waits is lost, and its client may take many seconds to repeat it. A server with a check may have
-		// to warm up, and the next router holds clients for that only if they have waited.
+	case isPlainUDP && endsWithProgram && verdict.Reason == eligibility.Unhealthy:
+		// A datagram that waits is lost, and its client may take many seconds to repeat it. But an operator who has drained
+		// the host expects that a quick restart refuses nobody. And a server with a check may have to warm up, for which the
+		// next router holds clients only if they have waited.
 		return NoWait
 	}
 	return BriefWait
