@@ -27,8 +27,8 @@ func (t *table) addForwarding(chain, device string) {
 }
 
 // writeForwarding adds the chains for linkFacts.forwarding. Not every interface's name is valid for a chain.
-func (r *ruleset) writeForwarding(t *table) {
-	for i, name := range r.links.forwarding {
+func (t *table) writeForwarding(interfaces []string) {
+	for i, name := range interfaces {
 		t.addForwarding(fmt.Sprint("carried_out", i), name)
 	}
 }
@@ -44,12 +44,34 @@ func (d *Device) tryForwarding() error {
 	return x.DryRun(d.nft)
 }
 
-// chooseForwarding returns linkFacts.forwarding for the interfaces that were found.
+// canForward reports whether the kernel would carry segments through fq.
+func (d *Device) canForward() bool {
+	if d.rules.allPackets || d.rules.cannotRewrite {
+		return false
+	}
+	return d.whyNoForwarding() == nil
+}
+
+// chooseForwarding returns linkFacts.forwarding for the interfaces that were found. It writes their chains first, since
+// the other tables cannot notice that fq drops a copy. If that fails, the segments pass through the router.
 func (d *Device) chooseForwarding(found *filterSync) []string {
-	if !found.facts.mayHaveFQ || d.rules.allPackets || d.rules.cannotRewrite || d.whyNoForwarding() != nil {
+	if !found.facts.mayHaveFQ || !d.canForward() {
 		return nil
 	}
-	return slices.DeleteFunc(slices.Clone(d.rules.Interfaces), func(name string) bool { return found.byName[name].index == 0 })
+	wanted := slices.DeleteFunc(slices.Clone(d.rules.Interfaces), func(name string) bool { return found.byName[name].index == 0 })
+	if slices.Equal(wanted, d.forwarding) {
+		return wanted
+	}
+	if err := d.commitNetdevTable(wanted, true); err != nil {
+		found.whyFQ += fmt.Sprintf(", and nftables refuses the table %s: %v", netdevTable, err)
+		return nil
+	}
+	return wanted
+}
+
+// lacksForwarding reports whether a transaction for the chains has failed, so that syncFilters must try again.
+func (d *Device) lacksForwarding() bool {
+	return d.rules.links.mayHaveFQ && len(d.forwarding) == 0 && d.canForward()
 }
 
 // losesCopies reports whether fq may drop the copies, by whichever interface they leave.

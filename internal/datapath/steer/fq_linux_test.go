@@ -3,15 +3,20 @@ package steer
 import (
 	"os"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/nft"
 )
+
+// netdevName is how the command nft names netdevTable.
+const netdevName = "netdev " + netdevTable
 
 // countForwarding returns how many rules the kernel has for fq.
 func (r *testbed) countForwarding(t *testing.T) (n int) {
@@ -85,11 +90,19 @@ func (r *testbed) checkFQ(t *testing.T, reason string, add, remove func()) {
 	carry()
 	expectCarried(true, "after a flush")
 
-	r.server.Nft(t, "delete table netdev "+netdevTable)
-	require.Eventually(t, func() bool { return strings.Contains(r.server.Nft(t, "list ruleset"), "hook egress") }, timeout, tick)
-	require.Equal(t, rules, r.countForwarding(t))
-	r.setHeartbeats(t, setFresh, setAlive)
-	expectCarried(true, "the other tables have kept their flows")
+	whole := r.server.Nft(t, "list table "+netdevName)
+	for _, damage := range []string{
+		"delete table " + netdevName,
+		"flush table " + netdevName,
+		"flush chain " + netdevName + " carried_out0; add rule " + netdevName + " carried_out0 accept",
+		"add chain " + netdevName + " carried_out0 { policy drop; }",
+		"add table " + netdevName + " { flags dormant; }",
+	} {
+		r.server.Nft(t, damage)
+		require.Eventually(t, func() bool { return strings.Contains(r.server.Nft(t, "list ruleset"), whole) }, timeout, tick, damage)
+		require.Equal(t, rules, r.countForwarding(t))
+		expectCarried(true, "the other tables have kept their flows after "+damage)
+	}
 
 	state := r.rules.State
 	r.stop(t, true)
@@ -106,10 +119,9 @@ func (r *testbed) checkFQ(t *testing.T, reason string, add, remove func()) {
 	require.Zero(t, r.logged("does not carry"))
 }
 
-// The parent of this macvlan is in another namespace, where it may have fq.
-func TestHiddenParentCountsAsFQ(t *testing.T) {
-	// This test starts processes, so it is not parallel.
-	r := newTestbed(t, Config{})
+// addHiddenParent gives the server a macvlan whose parent is in another namespace, where it may have fq. It returns a state
+// that uses the macvlan.
+func (r *testbed) addHiddenParent(t *testing.T) State {
 	parent := r.client.Link(t, "eth0")
 	var namespace *os.File
 	require.NoError(t, r.server.Do(func() (err error) {
@@ -122,7 +134,59 @@ func TestHiddenParentCountsAsFQ(t *testing.T) {
 
 	state := defaultState()
 	state.Interfaces = append(state.Interfaces, attrs.Name)
+	return state
+}
+
+func TestHiddenParentCountsAsFQ(t *testing.T) {
+	// This test starts processes, so it is not parallel.
+	r := newTestbed(t, Config{})
+	state := r.addHiddenParent(t)
 	r.checkFQ(t, "outside leads to another network namespace",
 		func() { require.NoError(t, r.Apply(state)) },
 		func() { require.NoError(t, r.Apply(defaultState())) })
+}
+
+// Without its chains, fq would drop the carried segments while the heartbeats go on.
+func TestRouterForwardsWhileChainsForFQAreRefused(t *testing.T) {
+	t.Parallel()
+	skip.BeforeLinux(t, 6, 16, "carrying through fq")
+	r := newTestbed(t, Config{})
+	require.NoError(t, r.Apply(r.addHiddenParent(t)))
+	r.setHeartbeats(t, setFresh, setAlive)
+	tuples := []carriedTuple{r.carry(t, v4).via, r.carry(t, v6).via}
+	for _, c := range tuples {
+		require.True(t, r.isCarried(t, c, dprtest.ACK))
+	}
+	rules := r.countForwarding(t)
+
+	// Nobody else can change a table that has an owner. It goes with the owner's socket.
+	const hasOwner = 2 // NFT_TABLE_F_OWNER
+	var owner *nft.Client
+	require.NoError(t, r.server.Do(func() (err error) {
+		owner, err = nft.Open()
+		return err
+	}))
+	closeOwner := sync.OnceFunc(func() { owner.Close() })
+	defer closeOwner()
+	var x nft.Transaction
+	owned := netdev.table(&x, netdevTable)
+	owned.Remove()
+	owned.Queue(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE, nft.Uint32Attr(unix.NFTA_TABLE_FLAGS, hasOwner))
+	require.NoError(t, x.Commit(owner))
+	require.Eventually(t, func() bool { return r.logged("nftables refuses") > 0 }, timeout, tick)
+	for _, c := range tuples {
+		require.False(t, r.isCarried(t, c, dprtest.ACK))
+	}
+
+	closeOwner()
+	require.Eventually(t, func() bool {
+		r.Heartbeat()
+		return r.logged("redirects again") > 0
+	}, timeout, tick)
+	r.setHeartbeats(t, setFresh, setAlive)
+	require.Equal(t, rules, r.countForwarding(t))
+	for _, c := range tuples {
+		require.True(t, r.isCarried(t, c, dprtest.ACK))
+	}
+	require.Equal(t, 1, r.logged("does not carry"))
 }

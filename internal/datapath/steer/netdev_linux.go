@@ -19,37 +19,41 @@ var netdev = &family{id: unix.NFPROTO_NETDEV}
 // may if isUnknown is set. It fails only if carried segments need the table.
 func (d *Device) writeNetdevTable(isUnknown bool) error {
 	wanted := d.rules.links.forwarding
-	var x nft.Transaction
-	t := netdev.table(&x, netdevTable)
-	if isUnknown || !slices.Equal(wanted, d.forwarding) {
-		t.Remove()
-	}
-	t.Create()
-	t.Queue(unix.NFT_MSG_DELRULE, 0)
-	t.writeSpareIngress()
-	d.rules.writeForwarding(t)
-	err := x.Commit(d.nft)
-	switch {
-	case err == nil:
-		d.forwarding = wanted
-	case len(wanted) > 0:
+	err := d.commitNetdevTable(wanted, isUnknown)
+	if len(wanted) > 0 {
 		return wrapNftError(err)
-	case d.rules.isFirst:
+	}
+	if err != nil && d.rules.isFirst {
 		d.log.Warn("if this router dies, servers will miss some resets of their clients: the kernel needs CONFIG_NF_TABLES_NETDEV", "err", err)
 	}
 	return nil
 }
 
-// repairNetdevTable writes the table again if carried segments need it, and it has lost rules.
+// commitNetdevTable writes the table with chains for fq on some interfaces. After an error, no interface counts as having one.
+func (d *Device) commitNetdevTable(forwarding []string, isUnknown bool) error {
+	var x nft.Transaction
+	t := netdev.table(&x, netdevTable)
+	if isUnknown || !slices.Equal(forwarding, d.forwarding) {
+		t.Remove()
+	}
+	t.Create()
+	t.Queue(unix.NFT_MSG_DELRULE, 0)
+	t.writeSpareIngress()
+	t.writeForwarding(forwarding)
+	if err := x.Commit(d.nft); err != nil {
+		d.forwarding = nil
+		return err
+	}
+	d.forwarding = forwarding
+	return nil
+}
+
+// repairNetdevTable replaces the table, whatever may have happened to it. It has no flows, so that costs no packet.
 func (d *Device) repairNetdevTable() error {
-	if len(d.forwarding) == 0 {
-		return nil
+	if d.writeNetdevTable(true) != nil {
+		return d.syncFilters() // The other tables must not rely on the chains; see chooseForwarding.
 	}
-	rules, err := d.nft.Rules(netdev.tableID(netdevTable), "")
-	if err == nil && len(rules) == 1+len(d.forwarding) { // Each chain has one.
-		return nil
-	}
-	return d.writeNetdevTable(true)
+	return nil
 }
 
 // leaveNetdevTable is for a router that ends. It leaves only the chains that carried segments need until the next one runs.
