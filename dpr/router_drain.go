@@ -57,7 +57,11 @@ func (e *Engine) endangeredFlows(yield func(Flow) bool) {
 	// At an address that the hosts share, a flow that comes by the tunnel looks like one of this host's own clients.
 	shared := e.roster.listSharedFrontends()
 	for f := range e.Flows(time.Now()) {
-		if f.State != flowstate.Closed && (f.needsRouter() || shared[f.Frontend.Addr()]) && !yield(f) {
+		mayNeedRouter := f.needsRouter() || shared[f.Frontend.Addr()]
+		if f.State == flowstate.Closed || !mayNeedRouter {
+			continue
+		}
+		if !yield(f) {
 			return
 		}
 	}
@@ -68,8 +72,11 @@ func (f *Flow) needsRouter() bool { return f.Inner != f.FlowKey || f.Relayed }
 
 // isOpen reports whether a flow is a connection whose end has not come, as far as this host can see.
 func (f *Flow) isOpen() bool {
+	if f.PeerGone {
+		return false
+	}
 	isHalfClosedHere := f.State == flowstate.Closing && f.Inner.Client.IsValid()
-	return !f.PeerGone && (f.State == flowstate.Established || f.State == flowstate.Unconfirmed || isHalfClosedHere)
+	return f.State == flowstate.Established || f.State == flowstate.Unconfirmed || isHalfClosedHere
 }
 
 // setDraining makes all services keep their new flows on this host, or gives them their policies back.
@@ -95,7 +102,9 @@ func (r *roster) listSharedFrontends() map[netip.Addr]bool {
 	for service, own := range frontendsByService(r.registry.currentServices()) {
 		for _, h := range r.offers[service].snapshot.Hosts {
 			for _, addr := range h.Frontends {
-				shared[addr] = shared[addr] || !h.IsLocal() && slices.Contains(own, addr)
+				if !h.IsLocal() && slices.Contains(own, addr) {
+					shared[addr] = true
+				}
 			}
 		}
 	}

@@ -102,7 +102,12 @@ func (r *resetter) sendToClient(f *Flow, fields header.TCPFields) {
 // server's reset. The connection may be Closed already, if data on its way to the client has outdated the last reset.
 func (r *resetter) answer(p *Packet) {
 	var h header.Packet
-	if h.Parse(p.Bytes()) != header.OK || h.Proto != header.ProtoTCP || h.Fragment || h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK {
+	if h.Parse(p.Bytes()) != header.OK {
+		return
+	}
+	isSegment := h.Proto == header.ProtoTCP && !h.Fragment
+	isPlainACK := h.TCPFlags&(header.SYN|header.RST|header.ACK) == header.ACK
+	if !isSegment || !isPlainACK {
 		return
 	}
 	f, isKnown := r.engine.findConnection(FlowKey{
@@ -110,7 +115,8 @@ func (r *resetter) answer(p *Packet) {
 		Frontend: netip.AddrPortFrom(netip.AddrFrom16(h.Dst).Unmap(), h.DstPort),
 	})
 	cameByTunnel := p.From != FromDevice
-	if !isKnown || !f.needsRouter() && !cameByTunnel {
+	needsRouter := f.needsRouter() || cameByTunnel
+	if !isKnown || !needsRouter {
 		return
 	}
 	r.sendToClient(&f, header.TCPFields{Seq: h.Ack, Flags: header.RST})

@@ -84,7 +84,8 @@ func (r *roster) forgetExplainedSilence(service string, hosts []lb.Host, fronten
 // and the new one may be meant to redirect nothing, as policies.Stay is before a program ends.
 func (r *roster) forgetEjectionsOfOldPolicies(before, services []Service) {
 	for name := range r.offers {
-		old, s := findService(before, name), findService(services, name)
+		old := findService(before, name)
+		s := findService(services, name)
 		if s != nil && reflect.TypeOf(s.Policy) != reflect.TypeOf(old.Policy) {
 			r.handshakes = eligibility.Handshakes{}
 		}
@@ -114,7 +115,8 @@ func (r *roster) heedEjections(service string, s *lb.Snapshot, frontends []netip
 	}
 	for i, avoidance := range eligibility.HeedGuesses(hosts, verdicts) {
 		for _, e := range avoidance.Ejections {
-			if _, isPaused := r.lastTrials[control.PathKey{Host: e.Host, Service: service, Frontend: e.Frontend}]; isPaused {
+			key := control.PathKey{Host: e.Host, Service: service, Frontend: e.Frontend}
+			if _, isPaused := r.lastTrials[key]; isPaused {
 				e.Kind = control.NoCompletion // This kind gets the small share of trials.
 			}
 			c.Ejections = append(c.Ejections, e)

@@ -57,7 +57,9 @@ func (c *cluster) startCommands(program string, role func(i int) *nodeRole) erro
 	}
 	socket := func(i int) string { return filepath.Join(dir, c.Hosts[i].Name()+".sock") }
 	for i, h := range c.Hosts {
-		r, datapath, pins := role(i), "userspace", dir
+		r := role(i)
+		datapath := "userspace"
+		pins := dir
 		if r.Userspace == nil {
 			datapath = "bpf"
 			if pins, err = c.BPFDir(); err != nil {
@@ -96,7 +98,10 @@ func (c *cluster) startCommands(program string, role func(i int) *nodeRole) erro
 
 // countPaths returns how many peers all hosts reach together. In user space, only the mode that is to be measured counts.
 func countPaths(status *inspect.Cluster, u *userspaceRouter) (n int) {
-	isWanted := func(p inspect.Path) bool { return p.OK && (u == nil || p.Mode == u.Mode.String()) }
+	isWanted := func(p inspect.Path) bool {
+		hasWantedMode := u == nil || p.Mode == u.Mode.String()
+		return p.OK && hasWantedMode
+	}
 	for _, h := range status.Hosts {
 		for _, paths := range h.Paths {
 			if slices.ContainsFunc(paths, isWanted) {

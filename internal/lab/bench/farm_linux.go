@@ -85,7 +85,8 @@ func (f *farm) startServer(i int) error {
 	if err != nil {
 		return err
 	}
-	f.servers, f.listeners = append(f.servers, s), append(f.listeners, ln)
+	f.servers = append(f.servers, s)
+	f.listeners = append(f.listeners, ln)
 	go acceptAll(ln, serve)
 	return nil
 }
@@ -138,7 +139,8 @@ func (f *farm) takeTurn(seconds float64) (sum wrkResult, redirected float64, err
 	var served, elsewhere uint64
 	for i, r := range results {
 		sum = wrkResult{sum.rate + r.rate, sum.requests + r.requests, sum.errors + r.errors}
-		served, elsewhere = served+f.servers[i].requests.Swap(0), elsewhere+f.servers[i].redirected.Swap(0)
+		served += f.servers[i].requests.Swap(0)
+		elsewhere += f.servers[i].redirected.Swap(0)
 	}
 	return sum, float64(elsewhere) / float64(served), f.Check()
 }

@@ -136,7 +136,8 @@ func (w *workload) contestants(baseline string) []setup {
 	for _, s := range w.setups {
 		list = append(list, s)
 		if baseline != "" && !s.command {
-			s.name, s.program = baselineOf(s.name), baseline
+			s.name = baselineOf(s.name)
+			s.program = baseline
 			list = append(list, s)
 		}
 	}
@@ -160,7 +161,8 @@ func (w *workload) measure(ctx context.Context, o *options, r *report) (err erro
 	}); err != nil {
 		return err
 	}
-	rates, shares := map[string]samples{}, map[string]samples{}
+	rates := map[string]samples{}
+	shares := map[string]samples{}
 	for round := range o.rounds {
 		for _, f := range farms {
 			got, redirected, err := f.takeTurn(o.seconds)
@@ -171,12 +173,14 @@ func (w *workload) measure(ctx context.Context, o *options, r *report) (err erro
 				r.Failures = append(r.Failures, fmt.Sprintf("%s, %s: wrk had %.0f errors in %.0f requests", w.name, f.name, got.errors, got.requests))
 			}
 			logProgress("round %d: %s, %s: %.0f requests/s, %.1f %% at another host", round+1, w.name, f.name, got.rate, 100*redirected)
-			rates[f.name], shares[f.name] = append(rates[f.name], got.rate), append(shares[f.name], 100*redirected)
+			rates[f.name] = append(rates[f.name], got.rate)
+			shares[f.name] = append(shares[f.name], 100*redirected)
 		}
 		slices.Reverse(farms)
 	}
 	for _, s := range w.setups {
-		row, rate := w.name+": "+s.name, rates[s.name]
+		row := w.name + ": " + s.name
+		rate := rates[s.name]
 		r.Tables[0].addRow(row, rate, rate.dividedBy(rates[dnsAlone.name]), rate.dividedBy(rates[haproxy]), shares[s.name], shares[s.name][:min(o.rounds, 1)])
 		r.addEstimate(row+" ÷ "+dnsAlone.name, rate.dividedBy(rates[dnsAlone.name]))
 		r.addEstimate(row+" ÷ "+haproxy, rate.dividedBy(rates[haproxy]))

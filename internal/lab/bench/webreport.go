@@ -80,7 +80,9 @@ func readEvaluation(pattern string) (*evaluation, error) {
 		if err := json.Unmarshal(text, &part); err != nil {
 			return nil, fmt.Errorf("%s: %w", file, err)
 		}
-		e.Command, e.Date, e.Machine = part.Command, part.Date, part.Machine
+		e.Command = part.Command
+		e.Date = part.Date
+		e.Machine = part.Machine
 		for _, s := range part.Studies {
 			if i := slices.IndexFunc(e.Studies, func(other webStudy) bool { return other.Name == s.Name }); i >= 0 {
 				e.Studies[i].Cells = append(e.Studies[i].Cells, s.Cells...)

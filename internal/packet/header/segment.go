@@ -5,7 +5,8 @@ import "net/netip"
 // AppendSegment appends an IP packet that has a TCP segment without data, such as a probe or a reset. The ports of fields
 // are ignored.
 func AppendSegment(buf []byte, from, to netip.AddrPort, fields TCPFields) []byte {
-	fields.SrcPort, fields.DstPort = from.Port(), to.Port()
+	fields.SrcPort = from.Port()
+	fields.DstPort = to.Port()
 	ipLen := IPv4Len
 	if to.Addr().Is6() {
 		ipLen = IPv6Len
@@ -13,7 +14,8 @@ func AppendSegment(buf []byte, from, to netip.AddrPort, fields TCPFields) []byte
 	start := len(buf)
 	buf = append(buf, make([]byte, ipLen+TCPLen)...)
 	b := buf[start:]
-	src, dst := from.Addr().As16(), to.Addr().As16()
+	src := from.Addr().As16()
+	dst := to.Addr().As16()
 	PutTCP(b[ipLen:], &fields)
 	PutChecksum(b[ipLen:], ProtoTCP, &src, &dst)
 	const ttl = 64

@@ -42,7 +42,8 @@ func FlushLog(log *slog.Logger) {
 		return
 	}
 	q.mu.Lock()
-	emptied, stuckFor := q.emptied, time.Since(q.lineBegan)
+	emptied := q.emptied
+	stuckFor := time.Since(q.lineBegan)
 	q.mu.Unlock()
 	if emptied != nil {
 		awaitWithin(emptied, flushTimeout-stuckFor)
@@ -190,7 +191,9 @@ func (q *logQueue) take() *line {
 	}
 	if len(q.lines) == 0 {
 		close(q.emptied)
-		q.lines, q.emptied, q.isLate = nil, nil, false
+		q.lines = nil
+		q.emptied = nil
+		q.isLate = false
 		return nil
 	}
 	l := q.lines[0]
