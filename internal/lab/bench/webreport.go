@@ -65,12 +65,14 @@ func (e *evaluation) save(file string) error {
 }
 
 // readEvaluation joins the saved evaluations that match a pattern. The machine and the date are those of the last one.
+// A row may be in only one of them: ratios are taken within a run, and two runs may have had other balancers or settings.
 func readEvaluation(pattern string) (*evaluation, error) {
 	files, err := filepath.Glob(pattern)
 	if err != nil || len(files) == 0 {
 		return nil, fmt.Errorf("-from %q: there is no such file", pattern)
 	}
 	var e evaluation
+	fileOf := map[string]string{} // by row
 	for _, file := range files {
 		text, err := os.ReadFile(file)
 		if err != nil {
@@ -84,6 +86,13 @@ func readEvaluation(pattern string) (*evaluation, error) {
 		e.Date = part.Date
 		e.Machine = part.Machine
 		for _, s := range part.Studies {
+			for _, c := range s.Cells {
+				row := s.label(c)
+				if other, isTaken := fileOf[row]; isTaken {
+					return nil, fmt.Errorf("-from %q: both %s and %s have the row %q: choose files that do not overlap", pattern, other, file, row)
+				}
+				fileOf[row] = file
+			}
 			if i := slices.IndexFunc(e.Studies, func(other webStudy) bool { return other.Name == s.Name }); i >= 0 {
 				e.Studies[i].Cells = append(e.Studies[i].Cells, s.Cells...)
 			} else {

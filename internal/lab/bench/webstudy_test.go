@@ -121,4 +121,10 @@ func TestPartsOfAnEvaluationAreJoined(t *testing.T) {
 	require.Equal(t, []string{"8 hosts, one", "Reload, HTTP/1.1", "Reload, HTTP/2"}, labels)
 	_, err = measure("nine hosts")
 	require.ErrorContains(t, err, "no row matches")
+
+	again, err := measure("Reload, HTTP/2")
+	require.NoError(t, err)
+	require.NoError(t, newEvaluation(again, false).save(filepath.Join(dir, "again")))
+	_, err = readEvaluation(filepath.Join(dir, "*"))
+	require.ErrorContains(t, err, fmt.Sprintf(`both %s and %s have the row "Reload, HTTP/2"`, filepath.Join(dir, "1"), filepath.Join(dir, "again")))
 }
