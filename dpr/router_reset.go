@@ -49,6 +49,7 @@ func (r *resetter) resetAll(ctx context.Context) int {
 	r.prompt(ctx, slices.Concat(open, doubtful))
 
 	// A prompt may be lost. And Linux replies to only one in half a second (tcp_invalid_ratelimit), hence the pause.
+	// Limit: only open connections get a second prompt. Most doubtful ones never reply, so they would prolong every drain.
 	if left, _ := r.list(); len(left) > 0 && cadence.Sleep(ctx, answerTime) {
 		r.prompt(ctx, left)
 	}
