@@ -39,17 +39,15 @@ func IsSlower(wait, peerWait, price time.Duration) bool { return wait > peerWait
 // LANPrice is the price of a redirect to a near peer, where it has one; see price.LAN. A distant peer's is higher.
 const LANPrice = 3 * time.Millisecond
 
-// BriefLife is the longest mean lifetime of the connections for which near peers have that price.
-const BriefLife = 50 * time.Millisecond
-
 // RoomForBrief returns how many more connections a host may have, before they cannot all be brief ones that arrive at a
 // rate. With few arrivals there is no limit, since a price on a LAN then has another reason, such as a program's own.
 func RoomForBrief(open int64, rate float64) int {
 	const minRate = 100
+	const briefLife = 50 * time.Millisecond
 	if Finite(rate) < minRate {
 		return math.MaxInt32
 	}
-	return int(min(rate*BriefLife.Seconds(), math.MaxInt32)) - int(open)
+	return int(min(rate*briefLife.Seconds(), math.MaxInt32)) - int(open)
 }
 
 // IsLANPrice reports whether a price is that of a near peer.

@@ -8,18 +8,20 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// A host that has the price keeps it within these limits. To get it, it must be twice as far inside them.
+// A host that has the price keeps it within these limits. To get it, the host must be twice as far inside them.
 const (
 	// busyRate is how many clients must dial a host in a second for its redirects to cost a noticeable share of a processor.
 	busyRate = 300
-	// briefWait is the longest mean wait of brief connections. loadrule.BriefLife limits their lifetime.
+	// briefWait is the longest mean wait of brief connections.
 	briefWait = 10 * time.Millisecond
+	// briefLife is their longest mean lifetime. It is mostly the client's: a few round trips, or the turn of a busy benchmark.
+	briefLife = 250 * time.Millisecond
 	// fewIdle is how many idle or lasting connections need not be spread.
 	fewIdle = 16
 	// shortQueue is the queue below which a slower host needs no peer.
 	shortQueue = 2
 	// evenExcess is by how much of its share a host may be dialled more often than that, if DNS is even.
-	evenExcess = 0.5
+	evenExcess = 0.6
 	// equalExcess is by how many times its peers' mean wait that of an equal host may be longer. They come from few samples.
 	equalExcess = 2
 )
@@ -84,23 +86,28 @@ func AppliesOnLAN(policy lb.Policy) bool {
 	return false
 }
 
-// SetPrices raises the price of each peer in a snapshot to loadrule.LANPrice, if the time has come for that. dialled counts
-// all clients that have dialled this host. Call it with each snapshot, at least twice a second, once its flags and
-// Feeds are complete.
-func (l *LAN) SetPrices(snap *lb.Snapshot, dialled uint64, now time.Duration) {
+// Clients has the counts of this host that no snapshot has.
+type Clients struct {
+	Dialled    uint64 // all that have ever dialled it
+	Handshakes int64  // those of its open connections that are not established
+}
+
+// SetPrices raises the price of each peer in a snapshot to loadrule.LANPrice, if the time has come for that. Call it with
+// each snapshot, at least twice a second, once its flags and Feeds are complete.
+func (l *LAN) SetPrices(snap *lb.Snapshot, clients Clients, now time.Duration) {
 	self := snap.Self()
 	if self < 0 {
 		return
 	}
 	own := &snap.Hosts[self]
 	if !l.wasRead { // The count may be inherited from an earlier process.
-		*l = LAN{wasRead: true, readAt: now, dialled: dialled, barredUntil: now}
+		*l = LAN{wasRead: true, readAt: now, dialled: clients.Dialled, barredUntil: now}
 	}
 	if elapsed := now - l.readAt; elapsed >= minReadSpan {
-		rate := float64(dialled-min(l.dialled, dialled)) / elapsed.Seconds()
+		rate := float64(clients.Dialled-min(l.dialled, clients.Dialled)) / elapsed.Seconds()
 		l.readAt = now
-		l.dialled = dialled
-		l.judge(snap, own, rate, now)
+		l.dialled = clients.Dialled
+		l.judge(snap, own, own.Open()-clients.Handshakes, rate, now)
 	}
 	if !l.isPriced || !own.Eligible() {
 		return
@@ -115,7 +122,7 @@ func (l *LAN) SetPrices(snap *lb.Snapshot, dialled uint64, now time.Duration) {
 }
 
 // judge updates isPriced. rate is how many clients have dialled this host in a second, since the last call.
-func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, rate float64, now time.Duration) {
+func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, established int64, rate float64, now time.Duration) {
 	leeway := 0.5
 	if l.isPriced {
 		leeway = 1
@@ -129,9 +136,10 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, rate float64, now time.Dura
 		l.servedRate = 0
 	}
 
-	areLasting := l.lasting.add(own.Open() > 0 && !hasBriefConns(own, rate, leeway), now, shortProof)
-	seemsOverloaded := isBusy && isOverloaded(snap, own, rate, leeway)
-	needsPeers := l.overloaded.add(seemsOverloaded, now, overloadProof)
+	// The handshakes that clients give up at the end of a surge count as open for another second.
+	areLasting := l.lasting.add(established > 0 && !hasBriefConns(own, rate, leeway), now, shortProof)
+	isClearlyOverloaded := isBusy && isOverloaded(snap, own, rate, 1)
+	needsPeers := l.overloaded.add(isClearlyOverloaded, now, overloadProof)
 
 	// The clients of a host that has become slow come seldom, since they wait for it. Without the price they are many
 	// again. But a few connections that are left open in a pause say nothing about the next surge.
@@ -143,14 +151,20 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, rate float64, now time.Dura
 
 	// A host that spreads its clients has only a part of their connections, however long these last.
 	servesBriefly := hasBriefConns(own, min(rate, l.servedRate), leeway)
-	isWanted := l.isPriced || isBusy && servesBriefly && !seemsOverloaded
-	l.isPriced = isWanted && !areLasting && now < l.busyUntil && now >= l.barredUntil
+	mayBegin := isBusy && servesBriefly && !isOverloaded(snap, own, rate, leeway)
+	mustEnd := areLasting || now >= l.busyUntil || now < l.barredUntil
+	switch {
+	case mustEnd:
+		l.isPriced = false
+	case mayBegin:
+		l.isPriced = true
+	}
 }
 
 // hasBriefConns reports whether nearly all connections are brief, of a host that gets them at a rate. leeway scales the limits.
 func hasBriefConns(own *lb.Host, rate, leeway float64) bool {
 	return own.MeanWait.Seconds() <= leeway*briefWait.Seconds() &&
-		float64(own.Open()) <= leeway*rate*loadrule.BriefLife.Seconds() &&
+		float64(own.Open()) <= leeway*rate*briefLife.Seconds() &&
 		float64(own.Feed.Idle.Load()) <= leeway*fewIdle
 }
 

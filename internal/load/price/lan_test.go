@@ -17,6 +17,7 @@ type phase struct {
 	redirected          float64 // of dialled
 	wait, peerWait      time.Duration
 	open, idle, waiting int32
+	handshakes          int64 // of open
 	peerOpen            uint32
 }
 
@@ -29,7 +30,7 @@ func listPrices(phases ...phase) (list string) {
 		dialled       float64
 		idle, waiting atomic.Int32
 	)
-	lan.SetPrices(&lb.Snapshot{Hosts: []lb.Host{{Flags: lb.Local}}}, 0, now)
+	lan.SetPrices(&lb.Snapshot{Hosts: []lb.Host{{Flags: lb.Local}}}, Clients{}, now)
 	for _, p := range phases {
 		idle.Store(p.idle)
 		waiting.Store(p.waiting)
@@ -40,7 +41,7 @@ func listPrices(phases ...phase) (list string) {
 			peer := lb.Host{Weight: 100, Rate: p.peerRate, MeanWait: p.peerWait, Feed: lb.Feed{Reported: p.peerOpen}}
 			own := lb.Host{Weight: 100, Rate: p.dialled - p.redirected, MeanWait: p.wait, Flags: lb.Local, Feed: feed}
 			snap := &lb.Snapshot{Hosts: []lb.Host{own, peer, peer}}
-			lan.SetPrices(snap, uint64(dialled), now)
+			lan.SetPrices(snap, Clients{Dialled: uint64(dialled), Handshakes: p.handshakes}, now)
 			if snap.Hosts[1].Price > 0 {
 				list += "$"
 			} else {
@@ -70,11 +71,13 @@ func TestPriceOnALAN(t *testing.T) {
 		{"a pause", []phase{cheap, {seconds: 4}, cheap}, "$$$$$$$$$$$$"},
 		{"a long pause", []phase{cheap, {seconds: 11}}, "$$$$$$$$$$$$$$$$$$$$$..."},
 		{"a pause with an idle connection", []phase{cheap, {seconds: 2, open: 1, idle: 1}, cheap}, "$$$...$$"},
+		{"a pause with handshakes that were given up", []phase{cheap, {seconds: 2, open: 9, handshakes: 9}, cheap}, "$$$$$$$$"},
 		{"a rate near the limit", []phase{rate(500), rate(700), rate(500)}, "..$$$$"},
 		{"a full uplink, idle peers, and no queue", []phase{{seconds: 3, dialled: 1250, wait: ms / 10, open: 24}}, "......"},
 		{"a few downloads join at one host", []phase{cheap, like(3, func(p *phase) { p.open = 100 })}, "$$$$$..."},
 		{"they join at all hosts", []phase{cheap, like(3, func(p *phase) { p.open, p.peerOpen = 100, 100 })}, "$$$$$$$$"},
 		{"equal queues", []phase{like(3, func(p *phase) { p.wait, p.peerWait = 4*ms, 3*ms })}, "$$$$$$"},
+		{"a host that is a little favoured for a while", []phase{like(2, func(p *phase) { p.dialled = 9000 }), cheap}, "....$$"},
 		{"uneven DNS", []phase{uneven}, "...."},
 		{"a queue that the mean wait does not show yet", []phase{like(1, func(p *phase) { p.waiting, p.peerRate = 4, 0 })}, ".."},
 		{"DNS becomes uneven, in surges", []phase{cheap, uneven, {seconds: 4}, uneven}, "$$$$$............."},
@@ -83,6 +86,7 @@ func TestPriceOnALAN(t *testing.T) {
 		{"a host that has recovered", []phase{uneven, like(11, func(*phase) {})}, ".......................$$$"},
 		{"chance after a recovery", []phase{uneven, like(11, func(p *phase) { p.waiting, p.peerWait = 3, 0 })}, ".......................$$$"},
 		{"long requests", []phase{like(1, func(p *phase) { p.wait, p.peerWait = 20*ms, 20*ms })}, ".."},
+		{"distant clients", []phase{like(1, func(p *phase) { p.open, p.peerOpen = 500, 500 })}, "$$"},
 		{"downloads", []phase{like(1, func(p *phase) { p.open = 5000 })}, ".."},
 		{"downloads, of which it keeps few", []phase{like(1, func(p *phase) { p.open, p.redirected = 50, 4950 })}, ".."},
 		{"idle connections join", []phase{cheap, like(1, func(p *phase) { p.open, p.idle = 66, 50 })}, "$$$."},
