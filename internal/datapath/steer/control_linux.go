@@ -257,21 +257,21 @@ func (r *ruleset) writeControl(t *table) {
 	t.AddRule("control", operationIs(addFlow), updateValues(nft.DynsetAdd), t.tuple(), nft.UpdateSet(nft.DynsetAdd, setFlows), nft.Drop)
 
 	// If the TUN has gone, copies follow the default route.
-	t.AddRule("postrouting", nft.MarkIs(markEngine), nft.GoTo("copies"))
-	t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, isTCP, nft.Ports(dstPortOffset, failOpenPort, failOpenPort),
-		heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setFailOpen), nft.Drop)
+	t.AddRule("marked", nft.MarkIs(markEngine), nft.GoTo("copies"))
+	t.AddRule("copies", toNextHop, nft.LeavesBy(r.tun), nft.Jump("signals"))
+	t.AddRule("copies", nft.LeavesBy(r.tun), nft.Accept)
+	t.AddRule("copies", nft.Drop)
+
+	t.AddRule("signals", isTCP, nft.Ports(dstPortOffset, failOpenPort, failOpenPort), heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setFailOpen), nft.Drop)
 	if r.RenewsWait {
-		t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaited))
+		t.AddRule("signals", heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaited))
 	}
 	if r.RenewsWait && !r.isClosing {
-		t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop, heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaitedBriefly))
+		t.AddRule("signals", heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setAwaitedBriefly))
 	}
 	aliveFor := aliveTimeout
 	if r.allPackets {
 		aliveFor = maxPause
 	}
-	t.AddRule("copies", nft.LeavesBy(r.tun), toNextHop,
-		heartbeatKey, nft.KeepInSet(setAlive, aliveFor), heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setFresh), nft.Drop)
-	t.AddRule("copies", nft.LeavesBy(r.tun), nft.Accept)
-	t.AddRule("copies", nft.Drop)
+	t.AddRule("signals", heartbeatKey, nft.KeepInSet(setAlive, aliveFor), heartbeatKey, nft.UpdateSet(nft.DynsetUpdate, setFresh), nft.Drop)
 }

@@ -16,11 +16,14 @@ import (
 // writeEgress marks the leaving packets that the engine needs.
 // There is no rule for fragments: the kernel makes them later, and they inherit the mark.
 func (r *ruleset) writeEgress(t *table) {
-	t.AddRule("postrouting", nft.MarkIs(Mark), nft.Accept)
+	// Every packet of the host passes this chain. So the rules for rare ones are in other chains, behind one test.
+	t.AddRule("postrouting", nft.IsNot(nft.Meta(expr.MetaKeyMARK), 0, 0, 0, 0), nft.Jump("marked"))
+	t.AddRule("marked", nft.MarkIs(Mark), nft.Accept)
+	t.AddRule("marked", nft.MarkIs(markControl), nft.Accept) // to be dropped would mean success
 	t.AddRule("postrouting", nft.LeavesBy("lo"), nft.Accept)
-	t.AddRule("postrouting", nft.MarkIs(markControl), nft.Accept) // to be dropped would mean success
-	t.AddRule("postrouting", nft.LeavesBy(r.tun), nft.Drop)       // any user may bind a socket to the TUN
+	t.AddRule("postrouting", nft.LeavesBy(r.tun), nft.Drop) // any user may bind a socket to the TUN
 	r.writeResetMarks(t)
+	t.AddRule("postrouting", knowsNoConnection, nft.Jump("own_resets"))
 	if r.allPackets {
 		r.writeAllEgress(t)
 		return
@@ -37,6 +40,7 @@ func (r *ruleset) writeEgress(t *table) {
 		t.AddRule("postrouting", nft.LeavesBy(name), nft.In(t.tuple(), setFlows), alive, nft.Drop)
 	}
 	t.AddRule("postrouting", nft.In(t.tuple(), setFlows), alive, nft.GoTo("claimed_reply"))
+	t.AddRule("postrouting", nft.Is(tcpFlags(header.SYN|header.FIN|header.RST), 0), nft.Accept) // Most packets end here.
 	t.AddRule("postrouting", hasAnyFlag(header.FIN|header.RST), nft.GoTo("closing"))
 	t.AddRule("postrouting", isSYNACK, nft.GoTo("accepting"))
 	t.addErrorRules("postrouting", "own_errors")

@@ -74,7 +74,7 @@ func (r *ruleset) writeSpareResets(t *table) {
 	}
 	t.AddRule("spare_resets", nft.Drop)
 
-	t.AddRule("postrouting", nft.MarkIs(markDeliver), nft.GoTo("spare_delivery"))
+	t.AddRule("marked", nft.MarkIs(markDeliver), nft.GoTo("spare_delivery"))
 	for _, name := range r.Interfaces {
 		here := slices.DeleteFunc(r.ownAddrs(), func(a netip.Addr) bool { return r.ingressNames[a] != name })
 		t.addRuleFor("spare_delivery", t.dst, here, nft.LeavesBy(name), nft.Accept)
@@ -82,11 +82,12 @@ func (r *ruleset) writeSpareResets(t *table) {
 	t.AddRule("spare_delivery", nft.Drop) // A forged source must not choose the interface.
 }
 
-// writeResetMarks lets the services' resets leave, if the tables know all flows. Later rules may change the mark.
+// writeResetMarks fills the chain own_resets, for the packets of knowsNoConnection. It lets the services' resets leave,
+// if the tables know all flows. Later rules may change the mark.
 func (r *ruleset) writeResetMarks(t *table) {
 	// The kernel resets a redirected connection whose segment has come by an interface that has only just got the address.
 	isRedirected := slices.Concat(nft.In(t.reverseTuple(), setFlows), nft.NotIn(t.tuple(), setFlows))
-	t.AddRule("postrouting", knowsNoConnection, isRedirected, alive, nft.Drop)
+	t.AddRule("own_resets", isRedirected, alive, nft.Drop)
 
 	verdict := nft.SetMark(Mark)
 	if r.lacksFlows {
@@ -94,7 +95,7 @@ func (r *ruleset) writeResetMarks(t *table) {
 	}
 	for _, s := range r.Services {
 		if s.Proto == dpr.TCP {
-			t.addRuleFor("postrouting", t.src, addrsOf(r.Services, dpr.TCP), knowsNoConnection, fromPortOf(s), verdict)
+			t.addRuleFor("own_resets", t.src, addrsOf(r.Services, dpr.TCP), isTCP, fromPortOf(s), verdict)
 		}
 	}
 }
