@@ -71,7 +71,8 @@ func (d *Device) chooseForwarding(found *filterSync) []string {
 
 // lacksForwarding reports whether a transaction for the chains has failed, so that syncFilters must try again.
 func (d *Device) lacksForwarding() bool {
-	return d.rules.links.mayHaveFQ && len(d.forwarding) == 0 && d.canForward()
+	needsChains := d.rules.links.mayHaveFQ && len(d.rules.Interfaces) > 0
+	return needsChains && len(d.forwarding) == 0 && d.canForward()
 }
 
 // losesCopies reports whether fq may drop the copies, by whichever interface they leave.

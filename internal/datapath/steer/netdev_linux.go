@@ -50,7 +50,7 @@ func (d *Device) commitNetdevTable(forwarding []string, isUnknown bool) error {
 
 // repairNetdevTable replaces the table, whatever may have happened to it. It has no flows, so that costs no packet.
 func (d *Device) repairNetdevTable() error {
-	if d.writeNetdevTable(true) != nil {
+	if d.commitNetdevTable(d.rules.links.forwarding, true) != nil {
 		return d.syncFilters() // The other tables must not rely on the chains; see chooseForwarding.
 	}
 	return nil
