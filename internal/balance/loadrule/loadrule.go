@@ -40,14 +40,27 @@ func IsSlower(wait, peerWait, price time.Duration) bool { return wait > peerWait
 const LANPrice = 3 * time.Millisecond
 
 // RoomForBrief returns how many more connections a host may have, before they cannot all be brief ones that arrive at a
-// rate. With few arrivals there is no limit, since a price on a LAN then has another reason, such as a program's own.
-func RoomForBrief(open int64, rate float64) int {
+// rate, and are clearly more than its near peers have on average. peers has the sums of their connections and weights.
+// With few arrivals there is no limit, since a price on a LAN then has another reason, such as a program's own.
+func RoomForBrief(host, peers Load, rate float64) int {
 	const minRate = 100
 	const briefLife = 50 * time.Millisecond
 	if Finite(rate) < minRate {
 		return math.MaxInt32
 	}
-	return int(min(rate*briefLife.Seconds(), math.MaxInt32)) - int(open)
+	brief := int64(min(rate*briefLife.Seconds(), math.MaxInt32))
+	asAtPeers := QueueLimit(peers.Conns * host.Weight / max(peers.Weight, 1))
+	return int(min(max(brief, asAtPeers)-host.Conns, math.MaxInt32))
+}
+
+// SchedulingDelay is how long a server on a busy host may wait for a processor: a few time slices.
+const SchedulingDelay = 12 * time.Millisecond
+
+// AnswerAtOnce reports whether the servers of two hosts do, by their mean waits. Such a server gets a queue whenever it
+// waits for a processor, and is rid of it before a peer could help. The peer's wait counts, too, since a host's own
+// rises late in a surge.
+func AnswerAtOnce(wait, peerWait time.Duration) bool {
+	return max(wait, peerWait) < 750*time.Microsecond
 }
 
 // IsLANPrice reports whether a price is that of a near peer.

@@ -29,14 +29,15 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	here := &seen[own]
 	switch c.choice.Action {
 	case lb.Redirect:
-		if loadrule.IsLANPrice(c.chosenPrice) && loadrule.RoomForBrief(int64(here.Connections), here.rate) <= 0 {
+		if loadrule.IsLANPrice(c.chosenPrice) && lacksRoomForBrief(here, seen) {
 			return here.ID + " had more connections than brief ones explain, so the price of near peers did not count"
 		}
 		var waitThere time.Duration
 		if chosen >= 0 {
 			waitThere = seen[chosen].meanWait()
 		}
-		couldSpillOver := loadrule.IsSlower(here.meanWait(), waitThere, c.chosenPrice) || loadrule.IsNegligible(c.chosenPrice, waitThere) ||
+		couldSpillOver := loadrule.IsSlower(here.meanWait(), waitThere, c.chosenPrice) ||
+			loadrule.IsNegligible(c.chosenPrice, waitThere) ||
 			loadrule.IsLANPrice(c.chosenPrice)
 		if c.chosenPrice == 0 || !couldSpillOver {
 			return "" // The client has left for another reason, such as that this host was full.
@@ -63,14 +64,35 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	return ""
 }
 
+// lacksRoomForBrief reports whether a host had too many connections for the price of near peers to count.
+func lacksRoomForBrief(here *Candidate, seen []Candidate) bool {
+	var peers loadrule.Load
+	for i := range seen {
+		if peer := &seen[i]; peer.Eligible && peer.hasLANPrice() {
+			peers.Conns += int64(peer.Connections)
+			peers.Weight += int64(peer.Weight)
+		}
+	}
+	own := loadrule.Load{Conns: int64(here.Connections), Weight: int64(here.Weight)}
+	return loadrule.RoomForBrief(own, peers, here.rate) <= 0
+}
+
+func (c *Candidate) hasLANPrice() bool {
+	return loadrule.IsLANPrice(time.Duration(c.Price * float64(time.Second)))
+}
+
 func (c *Candidate) meanWait() time.Duration { return time.Duration(c.MeanWait * float64(time.Second)) }
 
 // comparePrice gives the figures that decide whether a client spills over to a peer.
 func comparePrice(here, peer *Candidate) string {
 	text := fmt.Sprintf("its price of %s: clients waited %s at %s, which had a queue of %d, and %s at %s",
 		milliseconds(peer.Price), milliseconds(here.MeanWait), here.ID, *here.Waiting, milliseconds(peer.MeanWait), peer.ID)
-	if peer.Price <= loadrule.LANPrice.Seconds() {
-		text += "; a near peer has a price while connections are brief and many"
+	if !peer.hasLANPrice() {
+		return text
+	}
+	text += "; a near peer has a price while connections are brief and many"
+	if loadrule.AnswerAtOnce(here.meanWait(), peer.meanWait()) {
+		text += ", and a server that answers at once may have a queue of " + milliseconds(loadrule.SchedulingDelay.Seconds())
 	}
 	return text
 }
