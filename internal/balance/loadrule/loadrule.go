@@ -40,21 +40,21 @@ func IsSlower(wait, peerWait, price time.Duration) bool { return wait > peerWait
 const LANPrice = 3 * time.Millisecond
 
 // RoomForBrief returns how many more connections a host may have, before they cannot all be brief ones that arrive at a
-// rate, and are clearly more than its near peers have on average. peers has the sums of their connections and weights.
+// rate, and are clearly more than a near peer has for its weight, which must not be 0.
 // With few arrivals there is no limit, since a price on a LAN then has another reason, such as a program's own.
-func RoomForBrief(host, peers Load, rate float64) int {
+func RoomForBrief(host, peer Load, rate float64) int {
 	const minRate = 100
 	const briefLife = 50 * time.Millisecond
 	if Finite(rate) < minRate {
 		return math.MaxInt32
 	}
 	brief := int64(min(rate*briefLife.Seconds(), math.MaxInt32))
-	asAtPeers := QueueLimit(peers.Conns * host.Weight / max(peers.Weight, 1))
-	return int(min(max(brief, asAtPeers)-host.Conns, math.MaxInt32))
+	asAtPeer := QueueLimit(peer.Conns * host.Weight / peer.Weight)
+	return int(min(max(brief, asAtPeer)-host.Conns, math.MaxInt32))
 }
 
-// SchedulingDelay is how long a server on a busy host may wait for a processor: a few time slices.
-const SchedulingDelay = 12 * time.Millisecond
+// SchedulingDelay is how long a server on a busy host may wait for a processor: a time slice or two.
+const SchedulingDelay = 6 * time.Millisecond
 
 // AnswerAtOnce reports whether the servers of two hosts do, by their mean waits. Such a server gets a queue whenever it
 // waits for a processor, and is rid of it before a peer could help. The peer's wait counts, too, since a host's own

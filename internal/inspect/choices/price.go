@@ -2,6 +2,7 @@ package choices
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/balance/loadrule"
@@ -66,15 +67,13 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 
 // lacksRoomForBrief reports whether a host had too many connections for the price of near peers to count.
 func lacksRoomForBrief(here *Candidate, seen []Candidate) bool {
-	var peers loadrule.Load
-	for i := range seen {
-		if peer := &seen[i]; peer.Eligible && peer.hasLANPrice() {
-			peers.Conns += int64(peer.Connections)
-			peers.Weight += int64(peer.Weight)
-		}
-	}
-	own := loadrule.Load{Conns: int64(here.Connections), Weight: int64(here.Weight)}
-	return loadrule.RoomForBrief(own, peers, here.rate) <= 0
+	return slices.ContainsFunc(seen, func(peer Candidate) bool {
+		return peer.Eligible && peer.hasLANPrice() && loadrule.RoomForBrief(here.load(), peer.load(), here.rate) <= 0
+	})
+}
+
+func (c *Candidate) load() loadrule.Load {
+	return loadrule.Load{Conns: int64(c.Connections), Weight: int64(c.Weight)}
 }
 
 func (c *Candidate) hasLANPrice() bool {

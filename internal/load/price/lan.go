@@ -15,7 +15,7 @@ const (
 	// briefWait is the longest mean wait of brief connections.
 	briefWait = 10 * time.Millisecond
 	// briefLife is their longest mean lifetime. It is mostly the client's: a few round trips, or the turn of a busy benchmark.
-	briefLife = 250 * time.Millisecond
+	briefLife = 100 * time.Millisecond
 	// fewIdle is how many idle or lasting connections need not be spread.
 	fewIdle = 16
 	// shortQueue is the queue below which a slower host needs no peer.

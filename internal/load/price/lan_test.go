@@ -86,7 +86,7 @@ func TestPriceOnALAN(t *testing.T) {
 		{"a host that has recovered", []phase{uneven, like(11, func(*phase) {})}, ".......................$$$"},
 		{"chance after a recovery", []phase{uneven, like(11, func(p *phase) { p.waiting, p.peerWait = 3, 0 })}, ".......................$$$"},
 		{"long requests", []phase{like(1, func(p *phase) { p.wait, p.peerWait = 20*ms, 20*ms })}, ".."},
-		{"distant clients", []phase{like(1, func(p *phase) { p.open, p.peerOpen = 500, 500 })}, "$$"},
+		{"distant clients", []phase{like(1, func(p *phase) { p.open, p.peerOpen = 200, 200 })}, "$$"},
 		{"downloads", []phase{like(1, func(p *phase) { p.open = 5000 })}, ".."},
 		{"downloads, of which it keeps few", []phase{like(1, func(p *phase) { p.open, p.redirected = 50, 4950 })}, ".."},
 		{"idle connections join", []phase{cheap, like(1, func(p *phase) { p.open, p.idle = 66, 50 })}, "$$$."},
