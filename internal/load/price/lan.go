@@ -49,11 +49,11 @@ const (
 type LAN struct {
 	wasRead bool
 	readAt  time.Duration
-	dialled uint64 // the count at readAt
+	counted Clients // at readAt
 
 	isPriced   bool
 	busyUntil  time.Duration // the price ends then, unless many clients come
-	servedRate float64       // the host's Rate while they came
+	servedRate float64       // how many it served in a second while they came
 
 	lasting, overloaded streak
 	barredUntil         time.Duration // there is no price before then
@@ -89,6 +89,7 @@ func AppliesOnLAN(policy lb.Policy) bool {
 // Clients has the counts of this host that no snapshot has.
 type Clients struct {
 	Dialled    uint64 // all that have ever dialled it
+	Served     uint64 // all that it has ever begun to serve, whichever host they dialled
 	Handshakes int64  // those of its open connections that are not established
 }
 
@@ -101,13 +102,17 @@ func (l *LAN) SetPrices(snap *lb.Snapshot, clients Clients, now time.Duration) {
 	}
 	own := &snap.Hosts[self]
 	if !l.wasRead { // The count may be inherited from an earlier process.
-		*l = LAN{wasRead: true, readAt: now, dialled: clients.Dialled, barredUntil: now}
+		*l = LAN{wasRead: true, readAt: now, counted: clients, barredUntil: now}
 	}
 	if elapsed := now - l.readAt; elapsed >= minReadSpan {
-		rate := float64(clients.Dialled-min(l.dialled, clients.Dialled)) / elapsed.Seconds()
+		rateOf := func(count, former uint64) float64 { return float64(count-min(former, count)) / elapsed.Seconds() }
+		l.judge(snap, own, now, reading{
+			dialled:     rateOf(clients.Dialled, l.counted.Dialled),
+			served:      rateOf(clients.Served, l.counted.Served),
+			established: own.Open() - clients.Handshakes,
+		})
 		l.readAt = now
-		l.dialled = clients.Dialled
-		l.judge(snap, own, own.Open()-clients.Handshakes, rate, now)
+		l.counted = clients
 	}
 	if !l.isPriced || !own.Eligible() {
 		return
@@ -121,8 +126,15 @@ func (l *LAN) SetPrices(snap *lb.Snapshot, clients Clients, now time.Duration) {
 	}
 }
 
-// judge updates isPriced. rate is how many clients have dialled this host in a second, since the last call.
-func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, established int64, rate float64, now time.Duration) {
+// A reading has this host's own figures, which are newer than those of a snapshot.
+type reading struct {
+	dialled, served float64 // clients in a second, since the last reading
+	established     int64
+}
+
+// judge updates isPriced.
+func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, now time.Duration, r reading) {
+	rate := r.dialled
 	leeway := 0.5
 	if l.isPriced {
 		leeway = 1
@@ -130,14 +142,14 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, established int64, rate flo
 	isBusy := leeway*rate >= busyRate
 	if isBusy {
 		const fade = 0.9 // The last reading of a surge covers only a part of its time.
-		l.servedRate = max(own.Rate, fade*l.servedRate)
+		l.servedRate = max(r.served, fade*l.servedRate)
 		l.busyUntil = now + holdTime
 	} else if now >= l.busyUntil {
 		l.servedRate = 0
 	}
 
 	// The handshakes that clients give up at the end of a surge count as open for another second.
-	areLasting := l.lasting.add(established > 0 && !hasBriefConns(own, rate, leeway), now, shortProof)
+	areLasting := l.lasting.add(r.established > 0 && !hasBriefConns(own, rate, leeway), now, shortProof)
 	isClearlyOverloaded := isBusy && isOverloaded(snap, own, rate, 1)
 	needsPeers := l.overloaded.add(isClearlyOverloaded, now, overloadProof)
 
@@ -151,7 +163,11 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, established int64, rate flo
 
 	// A host that spreads its clients has only a part of their connections, however long these last.
 	servesBriefly := hasBriefConns(own, min(rate, l.servedRate), leeway)
-	mayBegin := isBusy && servesBriefly && !isOverloaded(snap, own, rate, leeway)
+	// If the host's redirects and those of its peers cancel out, it needs no peer. That shows a second before their reports.
+	// But peers that have the price redirect nobody, so a host that comes late needs the reports.
+	redirectsCancelOut := rate <= (1+leeway*evenExcess)*r.served
+	needsNoPeer := redirectsCancelOut || !isOverloaded(snap, own, rate, leeway)
+	mayBegin := isBusy && servesBriefly && needsNoPeer
 	mustEnd := areLasting || now >= l.busyUntil || now < l.barredUntil
 	switch {
 	case mustEnd:

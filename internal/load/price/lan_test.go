@@ -14,7 +14,7 @@ import (
 type phase struct {
 	seconds             int
 	dialled, peerRate   float64
-	redirected          float64 // of dialled
+	redirected          float64 // of dialled, less those that peers redirect here, while there is no price
 	wait, peerWait      time.Duration
 	open, idle, waiting int32
 	handshakes          int64 // of open
@@ -25,10 +25,10 @@ type phase struct {
 func listPrices(phases ...phase) (list string) {
 	const step = 500 * time.Millisecond
 	var (
-		lan           LAN
-		now           time.Duration
-		dialled       float64
-		idle, waiting atomic.Int32
+		lan             LAN
+		now             time.Duration
+		dialled, served float64
+		idle, waiting   atomic.Int32
 	)
 	lan.SetPrices(&lb.Snapshot{Hosts: []lb.Host{{Flags: lb.Local}}}, Clients{}, now)
 	for _, p := range phases {
@@ -37,11 +37,16 @@ func listPrices(phases ...phase) (list string) {
 		for range 2 * p.seconds {
 			now += step
 			dialled += p.dialled * step.Seconds()
+			servedRate := p.dialled
+			if !lan.isPriced {
+				servedRate -= p.redirected
+			}
+			served += servedRate * step.Seconds()
 			feed := lb.Feed{Reported: uint32(p.open), Idle: lb.GaugeOf(&idle), Waiting: lb.GaugeOf(&waiting)}
 			peer := lb.Host{Weight: 100, Rate: p.peerRate, MeanWait: p.peerWait, Feed: lb.Feed{Reported: p.peerOpen}}
-			own := lb.Host{Weight: 100, Rate: p.dialled - p.redirected, MeanWait: p.wait, Flags: lb.Local, Feed: feed}
+			own := lb.Host{Weight: 100, Rate: servedRate, MeanWait: p.wait, Flags: lb.Local, Feed: feed}
 			snap := &lb.Snapshot{Hosts: []lb.Host{own, peer, peer}}
-			lan.SetPrices(snap, Clients{Dialled: uint64(dialled), Handshakes: p.handshakes}, now)
+			lan.SetPrices(snap, Clients{Dialled: uint64(dialled), Served: uint64(served), Handshakes: p.handshakes}, now)
 			if snap.Hosts[1].Price > 0 {
 				list += "$"
 			} else {
@@ -62,24 +67,27 @@ func TestPriceOnALAN(t *testing.T) {
 		return p
 	}
 	rate := func(r float64) phase { return like(1, func(p *phase) { p.dialled = r }) }
-	uneven := like(2, func(p *phase) { p.wait, p.peerRate = 2*ms, 0 })
+	uneven := like(2, func(p *phase) { p.wait, p.peerRate, p.redirected = 2*ms, 0, 3300 })
 	for _, tt := range []struct {
 		name   string
 		phases []phase
 		want   string
 	}{
+		{"a surge that the peers have not reported yet", []phase{like(1, func(p *phase) { p.peerRate = 0 }), cheap}, "$$$$"},
+		{"peers that have the price already", []phase{like(1, func(p *phase) { p.redirected = 1600 })}, "$$"},
+		{"a favoured host that redirects nobody", []phase{like(3, func(p *phase) { p.peerRate = 0 })}, "$$$..."},
 		{"a pause", []phase{cheap, {seconds: 4}, cheap}, "$$$$$$$$$$$$"},
 		{"a long pause", []phase{cheap, {seconds: 11}}, "$$$$$$$$$$$$$$$$$$$$$..."},
 		{"a pause with an idle connection", []phase{cheap, {seconds: 2, open: 1, idle: 1}, cheap}, "$$$...$$"},
 		{"a pause with handshakes that were given up", []phase{cheap, {seconds: 2, open: 9, handshakes: 9}, cheap}, "$$$$$$$$"},
 		{"a rate near the limit", []phase{rate(500), rate(700), rate(500)}, "..$$$$"},
-		{"a full uplink, idle peers, and no queue", []phase{{seconds: 3, dialled: 1250, wait: ms / 10, open: 24}}, "......"},
+		{"a full uplink, idle peers, and no queue", []phase{{seconds: 3, dialled: 1250, redirected: 830, wait: ms / 10, open: 24}}, "......"},
 		{"a few downloads join at one host", []phase{cheap, like(3, func(p *phase) { p.open = 100 })}, "$$$$$..."},
 		{"they join at all hosts", []phase{cheap, like(3, func(p *phase) { p.open, p.peerOpen = 100, 100 })}, "$$$$$$$$"},
 		{"equal queues", []phase{like(3, func(p *phase) { p.wait, p.peerWait = 4*ms, 3*ms })}, "$$$$$$"},
-		{"a host that is a little favoured for a while", []phase{like(2, func(p *phase) { p.dialled = 9000 }), cheap}, "....$$"},
+		{"a host that is a little favoured for a while", []phase{like(2, func(p *phase) { p.dialled, p.redirected, p.peerRate = 9000, 2700, 6300 }), cheap}, "....$$"},
 		{"uneven DNS", []phase{uneven}, "...."},
-		{"a queue that the mean wait does not show yet", []phase{like(1, func(p *phase) { p.waiting, p.peerRate = 4, 0 })}, ".."},
+		{"a queue that the mean wait does not show yet", []phase{like(1, func(p *phase) { p.waiting, p.peerRate, p.redirected = 4, 0, 3300 })}, ".."},
 		{"DNS becomes uneven, in surges", []phase{cheap, uneven, {seconds: 4}, uneven}, "$$$$$............."},
 		{"a slower host", []phase{cheap, like(3, func(p *phase) { p.wait = ms })}, "$$$$$..."},
 		{"a host that stalls its clients", []phase{cheap, {seconds: 1, dialled: 50, open: 16, waiting: 16}, cheap}, "$$$..."},

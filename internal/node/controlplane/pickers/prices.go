@@ -42,6 +42,10 @@ func mayHaveLANPrices(s *spec.Service, policy lb.Policy) bool {
 func (u *rebuild) setLANPrices(service string, snap *lb.Snapshot) {
 	counts := u.Engine.Control().Load.Service(service)
 	lan, _ := snap.Memory.LoadOrStore(lanKey{}, new(price.LAN))
-	clients := price.Clients{Dialled: counts.Served + counts.RedirectedOut, Handshakes: int64(counts.Pending.Load())}
+	clients := price.Clients{
+		Dialled:    counts.Served + counts.RedirectedOut,
+		Served:     counts.Served + counts.RedirectedIn,
+		Handshakes: int64(counts.Pending.Load()),
+	}
 	lan.(*price.LAN).SetPrices(snap, clients, u.now.Sub(u.epoch))
 }
