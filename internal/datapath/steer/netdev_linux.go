@@ -50,7 +50,8 @@ func (d *Device) commitNetdevTable(forwarding []string, isUnknown bool) error {
 
 // repairNetdevTable replaces the table, whatever may have happened to it. It has no flows, so that costs no packet.
 func (d *Device) repairNetdevTable() error {
-	if d.commitNetdevTable(d.rules.links.forwarding, true) != nil {
+	wanted := d.rules.links.forwarding
+	if err := d.commitNetdevTable(wanted, true); err != nil && len(wanted) > 0 {
 		return d.syncFilters() // The other tables must not rely on the chains; see chooseForwarding.
 	}
 	return nil
