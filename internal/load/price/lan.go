@@ -26,6 +26,9 @@ const (
 	equalExcess = 2
 )
 
+// chanceExcess is by how much more often a host that needs no peer may be dialled than it serves, while none has the price.
+const chanceExcess = 0.15
+
 const (
 	// minReadSpan is the shortest time over which a LAN takes the rate of clients.
 	minReadSpan = 200 * time.Millisecond
@@ -150,8 +153,8 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, now time.Duration, r readin
 
 	// The handshakes that clients give up at the end of a surge count as open for another second.
 	areLasting := l.lasting.add(r.established > 0 && !hasBriefConns(own, rate, leeway), now, shortProof)
-	isClearlyOverloaded := isBusy && isOverloaded(snap, own, rate, 1)
-	needsPeers := l.overloaded.add(isClearlyOverloaded, now, overloadProof)
+	isClearlyOverloaded := compareWithPeers(snap, own, rate, 1) != overload{}
+	needsPeers := l.overloaded.add(isBusy && isClearlyOverloaded, now, overloadProof)
 
 	// The clients of a host that has become slow come seldom, since they wait for it. Without the price they are many
 	// again. But a few connections that are left open in a pause say nothing about the next surge.
@@ -163,11 +166,13 @@ func (l *LAN) judge(snap *lb.Snapshot, own *lb.Host, now time.Duration, r readin
 
 	// A host that spreads its clients has only a part of their connections, however long these last.
 	servesBriefly := hasBriefConns(own, min(rate, l.servedRate), leeway)
-	// If the host's redirects and those of its peers cancel out, it needs no peer. That shows a second before their reports.
+	signs := compareWithPeers(snap, own, rate, leeway)
+	// If the host's redirects and those of its peers cancel out, DNS is even. That shows a second before their reports do.
 	// But peers that have the price redirect nobody, so a host that comes late needs the reports.
-	redirectsCancelOut := rate <= (1+leeway*evenExcess)*r.served
-	needsNoPeer := redirectsCancelOut || !isOverloaded(snap, own, rate, leeway)
-	mayBegin := isBusy && servesBriefly && needsNoPeer
+	if redirectsCancelOut := rate <= (1+chanceExcess)*r.served; redirectsCancelOut {
+		signs.isFavoured = false
+	}
+	mayBegin := isBusy && servesBriefly && signs == overload{}
 	mustEnd := areLasting || now >= l.busyUntil || now < l.barredUntil
 	switch {
 	case mustEnd:
@@ -184,11 +189,17 @@ func hasBriefConns(own *lb.Host, rate, leeway float64) bool {
 		float64(own.Feed.Idle.Load()) <= leeway*fewIdle
 }
 
-// isOverloaded reports whether a host that is dialled at a rate needs its peers all the time. leeway scales the limits.
-//
-// A host that gets more than its share of the clients does, even if none of them queues. Its uplink may be full, and no
-// queue shows that. The rate stays as it is when the host redirects, so dropping the price does not bring it back.
-func isOverloaded(snap *lb.Snapshot, own *lb.Host, rate, leeway float64) bool {
+// An overload has the signs that a host needs its peers all the time. One is enough.
+type overload struct {
+	// isFavoured says that it gets more than its share of the clients. Its uplink may then be full, and no queue shows that.
+	// The host is dialled as often when it redirects, so dropping the price does not bring it back.
+	isFavoured     bool
+	isSlower       bool
+	hasMoreLasting bool
+}
+
+// compareWithPeers finds the overload of a host that is dialled at a rate. leeway scales the limits.
+func compareWithPeers(snap *lb.Snapshot, own *lb.Host, rate, leeway float64) (signs overload) {
 	var peers, weight, served, open, waits float64
 	for i := range snap.Hosts {
 		if h := &snap.Hosts[i]; h != own && h.Eligible() && h.Price <= loadrule.LANPrice {
@@ -200,16 +211,16 @@ func isOverloaded(snap *lb.Snapshot, own *lb.Host, rate, leeway float64) bool {
 		}
 	}
 	if peers == 0 {
-		return false
+		return signs
 	}
 	share := (served + own.Rate) * float64(own.Weight) / (weight + float64(own.Weight))
-	isFavoured := rate > (1+leeway*evenExcess)*share
+	signs.isFavoured = rate > (1+leeway*evenExcess)*share
 
 	wait := own.MeanWait.Seconds()
-	isSlower := wait > (1+leeway*equalExcess)*waits/peers && rate*wait >= leeway*shortQueue
+	signs.isSlower = wait > (1+leeway*equalExcess)*waits/peers && rate*wait >= leeway*shortQueue
 
 	// Downloads and busy WebSockets are neither idle nor waiting, and among many pages they hardly raise the mean lifetime.
 	waiting, _ := own.Waiting()
-	hasMoreLasting := float64(own.Open()-waiting) > fewIdle+(1+leeway)*open*float64(own.Weight)/weight
-	return isFavoured || isSlower || hasMoreLasting
+	signs.hasMoreLasting = float64(own.Open()-waiting) > fewIdle+(1+leeway)*open*float64(own.Weight)/weight
+	return signs
 }

@@ -75,6 +75,7 @@ func TestPriceOnALAN(t *testing.T) {
 	}{
 		{"a surge that the peers have not reported yet", []phase{like(1, func(p *phase) { p.peerRate = 0 }), cheap}, "$$$$"},
 		{"peers that have the price already", []phase{like(1, func(p *phase) { p.redirected = 1600 })}, "$$"},
+		{"a host that sheds a fifth of a surge", []phase{like(1, func(p *phase) { p.peerRate, p.redirected = 0, 1000 })}, ".."},
 		{"a favoured host that redirects nobody", []phase{like(3, func(p *phase) { p.peerRate = 0 })}, "$$$..."},
 		{"a pause", []phase{cheap, {seconds: 4}, cheap}, "$$$$$$$$$$$$"},
 		{"a long pause", []phase{cheap, {seconds: 11}}, "$$$$$$$$$$$$$$$$$$$$$..."},
@@ -95,6 +96,8 @@ func TestPriceOnALAN(t *testing.T) {
 		{"chance after a recovery", []phase{uneven, like(11, func(p *phase) { p.waiting, p.peerWait = 3, 0 })}, ".......................$$$"},
 		{"long requests", []phase{like(1, func(p *phase) { p.wait, p.peerWait = 20*ms, 20*ms })}, ".."},
 		{"distant clients", []phase{like(1, func(p *phase) { p.open, p.peerOpen = 200, 200 })}, "$$"},
+		{"connections of 80 ms", []phase{like(1, func(p *phase) { p.open, p.peerOpen = 400, 400 })}, ".."},
+		{"a slower host that redirects few", []phase{like(2, func(p *phase) { p.wait, p.redirected = ms/4, 500 })}, "...."},
 		{"downloads", []phase{like(1, func(p *phase) { p.open = 5000 })}, ".."},
 		{"downloads, of which it keeps few", []phase{like(1, func(p *phase) { p.open, p.redirected = 50, 4950 })}, ".."},
 		{"idle connections join", []phase{cheap, like(1, func(p *phase) { p.open, p.idle = 66, 50 })}, "$$$."},
