@@ -49,6 +49,7 @@ func FuzzParse(f *testing.F) {
 		if p.Proto == header.ProtoTCP && p.FragOffset == 0 {
 			require.LessOrEqual(t, int(p.L4)+header.TCP(b[p.L4:]).HeaderLen()+p.PayloadLen, p.Len)
 			header.FindMSS(b[p.L4:p.Len])
+			p.RemoveTimestamps(slices.Clone(b), false)
 		}
 		if p.Version == 4 && p.Len > int(p.L4)+8 {
 			require.True(t, header.IPv4(header.AppendFragment(nil, b[:p.Len], 8, 8)).ChecksumOK())

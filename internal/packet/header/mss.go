@@ -34,37 +34,14 @@ func (p *Packet) ClampMSS(b []byte, mtu int, partial bool) bool {
 	return true
 }
 
-// Kinds of TCP options (RFC 9293, section 3.2).
-const (
-	tcpOptEnd    = 0
-	tcpOptNop    = 1
-	tcpOptMSS    = 2
-	tcpOptMSSLen = 4
-)
-
 // FindMSS looks for the MSS among the options of a TCP header. It returns the value in
 // bytes and the offset of its two bytes from the start of the header, which may be odd. It
 // is safe for any bytes: truncated or malformed options end the search.
 func FindMSS(h TCP) (value uint16, offset int, ok bool) {
-	if len(h) < TCPLen || len(h) < h.HeaderLen() {
-		return 0, 0, false
-	}
-	end := h.HeaderLen()
-	for i := TCPLen; i < end; {
-		switch h[i] {
-		case tcpOptEnd:
-			return 0, 0, false
-		case tcpOptNop:
-			i++
-			continue
+	for at, option := range h.options {
+		if option[0] == tcpOptMSS && len(option) == tcpOptMSSLen {
+			return be.Uint16(option[2:]), at + 2, true
 		}
-		if i+1 >= end || h[i+1] < 2 || i+int(h[i+1]) > end {
-			return 0, 0, false
-		}
-		if h[i] == tcpOptMSS && h[i+1] == tcpOptMSSLen {
-			return be.Uint16(h[i+2:]), i + 2, true
-		}
-		i += int(h[i+1])
 	}
 	return 0, 0, false
 }
