@@ -27,20 +27,24 @@ func (o *opener) mustWait(j *job, place placement) bool {
 	if place.outcome != placed || !j.hdr.IsSYN() {
 		return false
 	}
-	if o.handshakes.HasWaiting(o.queueOf(j, place.peer)) {
+	if o.handshakes.HasWaiting(o.queueOf(j, place.peer), o.now) {
 		return !o.isDirect(j)
 	}
 	return place.peer == ThisHost && !o.admits(j)
 }
 
-// isWaiting reports whether a SYN is the retransmission of one that waits.
+// isWaiting reports whether a SYN is the retransmission of one that waits, and if so notes that its client is still there.
 func (o *opener) isWaiting(j *job) bool {
 	if !o.handshakes.HasQueues() {
 		return false
 	}
 	hs := o.handshakes.Find(j.key, *j.hash)
 	defer o.handshakes.Release(hs)
-	return hs != nil && hs.SeeksPlace(j.hdr.Seq, o.now)
+	if hs == nil || !hs.SeeksPlace(j.hdr.Seq, o.now) {
+		return false
+	}
+	o.handshakes.NoteWaitingSYN(hs, o.now)
+	return true
 }
 
 // joinQueue puts a SYN that no host has into the queue for a host, and reports whether there was room.

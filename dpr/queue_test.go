@@ -25,6 +25,22 @@ type burst struct {
 	offers  int
 	served  []string // such as "3 at h2"
 	refused []int
+
+	pauses  []time.Duration     // between the SYNs of the clients that dial next; none if these fall silent at once
+	nextSYN map[int][]time.Time // of the clients that have no answer yet
+}
+
+// The pauses between a client's SYNs.
+var (
+	doublingPauses = seconds(1, 2, 4, 8)          // of Windows, and of Linux before 6.5
+	linearPauses   = seconds(1, 1, 1, 1, 1, 2, 4) // of macOS, and of Linux with tcp_syn_linear_timeouts
+)
+
+func seconds(values ...float64) (durations []time.Duration) {
+	for _, s := range values {
+		durations = append(durations, time.Duration(s*float64(time.Second)))
+	}
+	return durations
 }
 
 // newBurst returns a burst whose peers h2, h3 and so on are full. The policy chooses h2.
@@ -42,12 +58,36 @@ func newBurst(h handshake, numPeers int, c control.Constraints) *burst {
 	c.MaxConnections = 1
 	h.constrainWeb(c, names...)
 	h.choose("h2")
-	return &burst{handshake: h, room: map[string]int{}, bans: bansNobody}
+	return &burst{handshake: h, room: map[string]int{}, bans: bansNobody, pauses: doublingPauses, nextSYN: map[int][]time.Time{}}
 }
 
 func bansNobody(string, int) bool { return false }
 
-func (c *burst) dial(i int) { c.deliver(c.fromNetwork(tcpFrom(withPort(c.from, i), syn, 1000, 0))) }
+func (c *burst) dial(i int) {
+	delete(c.nextSYN, i)
+	at := c.now
+	for _, pause := range c.pauses {
+		at = at.Add(pause)
+		c.nextSYN[i] = append(c.nextSYN[i], at)
+	}
+	c.sendSYN(i)
+}
+
+func (c *burst) sendSYN(i int) { c.deliver(c.fromNetwork(tcpFrom(withPort(c.from, i), syn, 1000, 0))) }
+
+func (c *burst) retransmit() {
+	for i, times := range c.nextSYN {
+		if len(times) > 0 && !times[0].After(c.now) {
+			c.nextSYN[i] = times[1:]
+			c.sendSYN(i)
+		}
+	}
+}
+
+func (c *burst) serve(client int, host string) {
+	c.served = append(c.served, fmt.Sprint(client, " at ", host))
+	delete(c.nextSYN, client)
+}
 
 func (c *burst) deliver(p dpr.Packet) {
 	c.t.Helper()
@@ -61,10 +101,11 @@ func (c *burst) deliver(p dpr.Packet) {
 			c.deliver(c.fromNetwork(dprtest.TCP(ends.Frontend, ends.Client, dprtest.Options{Flags: rstAck, Ack: 1001})))
 			return
 		}
-		c.served = append(c.served, fmt.Sprint(number(ends.Client), " at h1"))
+		c.serve(number(ends.Client), "h1")
 	case dpr.ToNetwork:
 		require.NoError(c.t, dprtest.Check(p.Bytes()))
 		c.refused = append(c.refused, number(ends.Frontend))
+		delete(c.nextSYN, number(ends.Frontend))
 	case dpr.ToPeer:
 		c.offers++
 		peer := "h2"
@@ -79,7 +120,7 @@ func (c *burst) deliver(p dpr.Packet) {
 			c.deliver(c.fromPeer(peer, refusalOf(ends, 1000, fullUrgent)))
 		default:
 			c.room[peer]--
-			c.served = append(c.served, fmt.Sprint(number(ends.Client), " at ", peer))
+			c.serve(number(ends.Client), peer)
 			if p.Mode == dpr.Relayed {
 				c.fromPeer(peer, dprtest.TCP(ends.Frontend, ends.Client, dprtest.Options{Flags: syn | ack, Ack: 1001}))
 			}
@@ -106,6 +147,7 @@ func (h handshake) addrOf(peer string) netip.Addr {
 func (c *burst) run(d time.Duration) {
 	pkts := dpr.NewPackets(1, 2048)
 	for end := c.now.Add(d); c.now.Before(end); c.now = c.now.Add(time.Millisecond) {
+		c.retransmit()
 		for c.TakeDeferred(pkts, c.now) > 0 {
 			c.deliver(pkts[0])
 		}

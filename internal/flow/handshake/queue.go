@@ -13,6 +13,8 @@ import (
 // A SYN whose host is full waits in a queue. A queue calls its first SYNs in rounds, the engine offers each to one host, and
 // those that are refused return to their position. A round without a refusal makes the next one larger, so a queue keeps up
 // with short connections. A host that is full is left alone until it invites the queue. When all are, the queue sleeps.
+//
+// Rounds skip the SYN of a client that has fallen silent; see silence.go.
 
 const (
 	// MaxWait is how long a SYN may wait in a queue.
@@ -64,15 +66,15 @@ type queue struct {
 // HasQueues reports whether any SYN may be waiting, or may just have been called.
 func (t *Table) HasQueues() bool { return t.hasQueues.Load() }
 
-// HasWaiting reports whether a new SYN would overtake others.
-func (t *Table) HasWaiting(name Queue) bool {
+// HasWaiting reports whether a new SYN would overtake others whose clients are not silent.
+func (t *Table) HasWaiting(name Queue, now time.Duration) bool {
 	if !t.HasQueues() {
 		return false
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	q := t.queues[name]
-	return q != nil && len(q.slots) > 0
+	return q != nil && q.firstAudible(now) != nil
 }
 
 // Wait puts a SYN that no host has into a queue, and counts it in length. It ends the handshake and returns false if there is
@@ -80,7 +82,8 @@ func (t *Table) HasWaiting(name Queue) bool {
 func (t *Table) Wait(hs *Slot, name Queue, why Cause, length *atomic.Int32, now time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.numInQueues >= len(t.slots)/queueShare && !hs.HasWaited() {
+	needsRoom := t.numInQueues >= len(t.slots)/queueShare && !hs.HasWaited()
+	if needsRoom && !t.evictSilent(now) {
 		hs.End(now)
 		return false
 	}
@@ -107,7 +110,7 @@ func (t *Table) Wait(hs *Slot, name Queue, why Cause, length *atomic.Int32, now 
 	}
 	if hs.HasWaited() {
 		q.noteReturn(why, now-hs.calledAt, now)
-	} else if len(q.slots) == 1 || q.hasPassedOver() {
+	} else if first := q.firstAudible(now); first == nil || first == hs || first.isPassedOver { // A host may have room.
 		q.due = now
 	}
 	t.schedule(max(q.due, 1))
@@ -152,9 +155,6 @@ func (q *queue) noteReturn(why Cause, took, now time.Duration) {
 }
 
 func (q *queue) sleep() { q.due = min(q.retryAt, q.slots[0].arrived+MaxWait) }
-
-// hasPassedOver reports whether the queue may sleep although a host has room.
-func (q *queue) hasPassedOver() bool { return q.slots[0].isPassedOver }
 
 // reconsider lets the SYNs that have fitted no host be called again.
 func (q *queue) reconsider() {
@@ -219,10 +219,14 @@ func (t *Table) Invite(service uint16, hasRoom func(flowstate.PeerID) bool, now 
 		q.isInvited = true
 		q.reconsider()
 		if len(q.slots) > 0 {
-			q.due = min(q.due, now)
-			t.schedule(max(q.due, 1))
+			t.wakeQueue(q, now)
 		}
 	}
+}
+
+func (t *Table) wakeQueue(q *queue, now time.Duration) {
+	q.due = min(q.due, now)
+	t.schedule(max(q.due, 1))
 }
 
 // callQueues runs the rounds that are due. It returns when the next one is, or 0 if there is no queue.
@@ -254,7 +258,9 @@ func (t *Table) callRound(q *queue, now time.Duration) {
 	if now >= q.retryAt {
 		q.mayRetry = true
 		q.retryAt = now + retryInterval
-		q.slots[0].isPassedOver = false
+		if first := q.firstAudible(now); first != nil {
+			first.isPassedOver = false
+		}
 	}
 	if now >= q.reconsiderAt {
 		q.reconsiderAt = now + avoidTime
@@ -269,7 +275,8 @@ func (t *Table) callRound(q *queue, now time.Duration) {
 		if isBlocked {
 			return false
 		}
-		if hs.isPassedOver && !hs.HasWaitedTooLong(now) {
+		isSkipped := hs.isPassedOver || hs.isSilent(now)
+		if isSkipped && !hs.HasWaitedTooLong(now) {
 			return false
 		}
 		t.call(q, hs, now)

@@ -1,0 +1,62 @@
+package handshake
+
+import (
+	"slices"
+	"time"
+)
+
+// A client that waits retransmits its SYN. One whose retransmission is overdue is silent: it has probably given up, and its
+// handshake would hold a connection slot for seconds. So its queue skips it, and new SYNs do not wait behind it. It keeps
+// its position, and its next SYN wakes the queue.
+//
+// Windows and older Linux send a SYN after 0, 1, 3 and 7 s. macOS and Linux since 6.5 begin with several pauses of a second.
+// So no pause is more than a second longer than the wait before it. For example, a client that was heard after 0 and 1 s is
+// due after 3 s, and silent after 3.4 s.
+
+// isSilent reports whether the client's next SYN is overdue. The margins are for coarse timers, and for jitter.
+func (pr *Progress) isSilent(now time.Duration) bool {
+	waited := pr.heardAt - pr.arrived
+	return now-pr.heardAt > waited*9/8+firstSYNPause*5/4
+}
+
+// NoteWaitingSYN is called for each further SYN on the ports of a handshake that SeeksPlace.
+func (t *Table) NoteWaitingSYN(hs *Slot, now time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if hs.isInQueue && hs.isSilent(now) {
+		t.wakeQueue(t.queues[hs.queue], now)
+	}
+	hs.heardAt = now
+}
+
+// firstAudible returns the first SYN whose client is not silent, or nil.
+func (q *queue) firstAudible(now time.Duration) *Slot {
+	for _, hs := range q.slots {
+		if !hs.isSilent(now) {
+			return hs
+		}
+	}
+	return nil
+}
+
+// evictSilent forgets the SYN of one silent client, and reports whether it found one. Otherwise clients that have left
+// would fill the queues until MaxWait, and new ones would be refused.
+func (t *Table) evictSilent(now time.Duration) bool {
+	for _, q := range t.queues {
+		for i, hs := range q.slots {
+			if !hs.IsStale(now) { // The rest are younger still, so a SYN flood costs no search.
+				break
+			}
+			if hs.isTaken() || !hs.isSilent(now) {
+				continue
+			}
+			q.slots = slices.Delete(q.slots, i, i+1)
+			q.length.Add(-1)
+			t.numInQueues--
+			hs.isInQueue = false
+			hs.End(now)
+			return true
+		}
+	}
+	return false
+}
