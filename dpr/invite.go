@@ -2,19 +2,29 @@ package dpr
 
 import (
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/handshake"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A host that has had no place for a SYN invites its entry host when it has one, so a queue need not keep asking, which
-// would cost far more. An invitation takes the way of a refusal, and looks like one. But it has
-// invitationMark in its urgent pointer, and in place of a client it has the inviting host's own frontend, with the port 0.
-// It is only a hint: it reserves nothing, and may be lost.
+// An invitation tells an entry host that a slot is free, so that queues need not poll. It reserves that slot for a round
+// trip, or this host's own clients and its nearest peers would get every slot.
+//
+// Example: h2 has answered "full" to h1, which is 20 ms away, and then to h3. A connection on h2 closes. h2 invites h1. It
+// invites h3 when another slot is free, or after 22 ms if no peer's SYN has taken this one.
+//
+// An invitation is a TCP reset in the tunnel, like the answer "full". Its urgent pointer is invitationMark, and its
+// destination is h2's own frontend with the port 0, which identifies h2. It may be lost, so a queue also retries one full
+// peer from time to time.
 
-const invitationMark = 0xf012
+const (
+	invitationMark = 0xf012
+	// reservationSlack is added to the round trip of a reservation, for both routers to wake up.
+	reservationSlack = 2 * time.Millisecond
+)
 
-// noteAsker remembers to invite the entry host of a packet that has found no place.
+// noteAsker remembers to invite the entry host of a packet that has found no slot.
 func (c *callState) noteAsker(j *job) {
 	a := handshake.Asker{Service: j.key.Service, Frontend: j.hdr.Destination()}
 	if c.view.foreign[j.key.Addr] {
@@ -23,18 +33,22 @@ func (c *callState) noteAsker(j *job) {
 	c.askers.Add(a, c.now)
 }
 
-// awaitPlace reports whether a service has a free place. If not, the askers are hurried when it may have one.
-func (b *batch) awaitPlace(index uint16) (isFree bool) {
+// countReserved returns how many slots are kept for invited peers, and when the first of these reservations ends, or 0.
+func (s *serviceState) countReserved(now time.Duration) (n int, firstEnd time.Duration) {
+	return s.count.Reservations.Count(s.count.CountRedirectedIn(), now)
+}
+
+// awaitSlot reports whether a service has a free slot that is not reserved. If not, it arranges to notify the waiting entry
+// hosts when a slot is released. It also returns when a slot may lapse or a reservation ends, or 0.
+func (b *batch) awaitSlot(index uint16) (isFree bool, retryAt time.Duration) {
 	limit := b.view.balancerOf(index).MaxConnections
 	if limit == 0 { // also if the service is gone
-		return true
+		return true, 0
 	}
-	count := &b.view.states[index].count
-	if sockets := count.Sockets.Load(); sockets != nil && sockets.Places != nil {
-		return sockets.Places.Await(b.askers.Hurry)
-	}
-	count.Local.OnEnd.Set(b.askers.Hurry)
-	return int(count.Local.Total()+count.Stalls.Len()) < limit
+	s := b.view.states[index]
+	reserved, firstEnd := s.countReserved(b.now)
+	isFree, lapseAt := s.slotPool().Await(limit, reserved, b.askers.Hurry, b.now)
+	return isFree, earlier(lapseAt, firstEnd)
 }
 
 // inviteAskers invites those whose turn has come. The invitations of peers go into the ready queue.
@@ -42,7 +56,7 @@ func (b *batch) inviteAskers() {
 	if !b.askers.IsDue(b.now) {
 		return
 	}
-	for _, a := range b.askers.Take(nil, b.now, b.awaitPlace) {
+	for _, a := range b.askers.Take(nil, b.now, b.awaitSlot) {
 		if a.Host == ThisHost {
 			b.redispatcher.handshakes.Invite(a.Service, func(host PeerID) bool { return host == ThisHost }, b.now)
 		} else {
@@ -57,6 +71,8 @@ func (b *batch) invitePeer(a handshake.Asker) {
 	if to == nil || !found {
 		return
 	}
+	count := &b.view.states[a.Service].count
+	count.Reservations.Add(b.now+to.roundTrip+reservationSlack, count.CountRedirectedIn(), b.now)
 	h := requestOf(TCP, FlowKey{Client: netip.AddrPortFrom(own, 0), Frontend: a.Frontend})
 	h.Version = 6
 	if own.Is4() {

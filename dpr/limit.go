@@ -1,20 +1,30 @@
 package dpr
 
 import (
+	"cmp"
+	"math"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/slots"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A host with Constraints.MaxConnections has that many places. It alone counts them, so no report can be too old, and hosts
-// may have different limits. A connection takes its place with its SYN, and keeps it until the server's FIN or a reset. A SYN
-// that finds none waits at its entry host; see queue.go and invite.go.
+// This file enforces Constraints.MaxConnections, like HAProxy's maxconn. Each serving host counts its own connection
+// slots, so stale load reports cannot break the limit, and hosts may have different limits. Package slots has the rule.
+// With BPF the kernel applies it, and the engine only takes the slots of this host's own clients.
 //
-// A SYN may be forged, so its handshake loses the place when it is overdue, which takes 3 s at most. The limit holds all
-// the same: the ACK of such a handshake needs a place again, and is dropped until there is one, as Linux does with a full
-// accept queue. So a host can afford to overbook while many handshakes are overdue.
+// Example: h2 has one slot.
 //
-// With BPF the kernel keeps the places, by the same rules; see internal/datapath/bpf/src/limit.h.
+//	h1 redirects A's SYN to h2    A takes the slot
+//	h1 redirects B's SYN to h2    h2 answers "full"; h1 queues B (queue.go)
+//	h2's server sends A a FIN     the slot is free; h2 tells h1 (invite.go)
+//
+// A half-open connection loses its slot after about 3 s, since its SYN may be forged. If its ACK comes later and the server
+// is full, h2 drops the ACK, as Linux does when an accept queue is full.
 //
 // The full host cannot keep the SYN itself, since that would look like silence to the entry host. nftables' "ct count"
 // cannot do the counting: a few half-open handshakes would block a server for a minute.
@@ -23,72 +33,169 @@ import (
 // merely tries the next host.
 const fullMark = 0xf011
 
-// admits reports whether this host may serve a client of its own. A direct client needs no place.
+// A slotPool has the connection slots of a service, on the heap or in the kernel. Its methods are those of slots.Table.
+type slotPool interface {
+	Take(limit, reserved int, now time.Duration) (_ slots.Hold, ok bool)
+	Await(limit, reserved int, f func(), now time.Duration) (isFree bool, lapseAt time.Duration)
+	Usage(now time.Duration) control.SlotUsage
+}
+
+func (s *serviceState) slotPool() slotPool {
+	if sockets := s.count.Sockets.Load(); sockets != nil && sockets.Places != nil {
+		return kernelSlots{sockets}
+	}
+	return &s.count.Slots
+}
+
+// kernelSlots is the slotPool of a kernel, which has its own limit and clock, and knows what each flow holds.
+type kernelSlots struct{ sockets *control.Sockets }
+
+func (k kernelSlots) Take(_, reserved int, _ time.Duration) (_ slots.Hold, ok bool) {
+	if pool, canReserve := k.sockets.Places.(control.Slots); canReserve {
+		return slots.None, pool.TakeUnreserved(reserved)
+	}
+	return slots.None, k.sockets.Places.Take()
+}
+
+func (k kernelSlots) Await(_, reserved int, f func(), _ time.Duration) (isFree bool, lapseAt time.Duration) {
+	if pool, canReserve := k.sockets.Places.(control.Slots); canReserve {
+		return pool.AwaitUnreserved(reserved, f), 0
+	}
+	return k.sockets.Places.Await(f), 0
+}
+
+func (k kernelSlots) Usage(time.Duration) control.SlotUsage {
+	if pool, isDetailed := k.sockets.Places.(control.Slots); isDetailed {
+		return pool.Usage()
+	}
+	return control.SlotUsage{Connections: int(k.sockets.Live.Load())}
+}
+
+// SlotUsage returns what holds the connection slots of a TCP service on this host, with any datapath. It is cheap. The
+// result is zero if there is no such service.
+func (c Control) SlotUsage(service string, now time.Time) control.SlotUsage {
+	s := c.engine.view.Load().findService(service)
+	if s == nil {
+		return control.SlotUsage{}
+	}
+	usage := s.slotPool().Usage(c.engine.clock(now))
+	usage.Reserved, _ = s.countReserved(c.engine.clock(now))
+	return usage
+}
+
+// admits reports whether this host may serve a client of its own. A direct client needs no slot.
 func (c *callState) admits(j *job) bool {
 	return !c.balancer.isLimited() || c.isDirect(j) || c.takePlace(j)
 }
 
-// takePlace reports whether this host has room for a job's connection. If so, the caller must give the packet to the stack.
+// takePlace takes a slot for a job's SYN, and reports whether there was one. If so, the caller must give the SYN to the stack.
 func (c *callState) takePlace(j *job) bool {
-	if j.hasPlace || !c.balancer.isLimited() {
+	if j.hasSlot || !c.balancer.isLimited() {
 		return true
 	}
-	count := &j.service.count
-	// The reservation keeps other goroutines from the place until the flow's entry counts.
-	reserved := count.Reserved.Add(1)
-	if j.hdr.IsSYN() {
-		reserved += count.Stalls.Len()
+	var reserved int
+	if !c.view.foreign[j.key.Addr] {
+		reserved, _ = j.service.countReserved(c.now)
 	}
-	if sockets := count.Sockets.Load(); sockets != nil && sockets.Places != nil {
-		j.hasPlace = sockets.Places.Take()
-	} else {
-		j.hasPlace = int(reserved+count.Local.Total()) <= c.balancer.MaxConnections
-	}
-	if !j.hasPlace {
-		count.Reserved.Add(-1)
+	j.hold, j.hasSlot = j.service.slotPool().Take(c.balancer.MaxConnections, reserved, c.now)
+	if !j.hasSlot {
 		c.noteAsker(j)
 	}
-	return j.hasPlace
+	return j.hasSlot
 }
 
-// settlePlace ends the reservation of takePlace, once the packet has its verdict.
-func (j *job) settlePlace() {
-	if j.hasPlace {
-		j.hasPlace = false
-		j.service.count.Reserved.Add(-1)
+// settleSlot is called once the packet has its verdict. It gives back the slot of takePlace if no entry has got it.
+func (j *job) settleSlot() {
+	if j.hasSlot {
+		j.service.count.Slots.Release(j.hold)
+		j.hold = slots.None
+		j.hasSlot = false
 	}
 }
 
-// overbooks reports whether a new handshake is to hold no place, since so many others were not completed.
-func (c *callState) overbooks(j *job) bool {
-	return c.balancer.isLimited() && j.service.count.Overbook(int32(c.balancer.MaxConnections), c.now)
+// beginHandshake marks a flow that this host serves as half open, and gives it the slot that its SYN has taken, if any.
+func (c *callState) beginHandshake(j *job, entry *flowtable.Entry) {
+	table := &j.service.count.Slots
+	hold := cmp.Or(j.hold, slots.HalfOpen)
+	if missesACK := c.hasSteering && !isClaimed(entry); missesACK && !c.balancer.isLimited() {
+		// Only a lookup will show this connection, in a second. It must count if a reload sets a limit meanwhile.
+		hold = table.AddOpening(c.now)
+	}
+	j.hold = slots.None
+	conntrack.SetHold(entry, table, hold)
 }
 
-// wouldExceedLimit reports whether a segment may complete a handshake that holds no place, and finds none.
-func (c *callState) wouldExceedLimit(j *job, entry *flowtable.Entry) bool {
-	if !c.balancer.isLimited() || entry == nil || j.hdr.TCPFlags&header.SYN != 0 {
+// needsSlot reports whether a packet is a SYN that needs a slot, although this host has an entry for its ports: the
+// client reuses them, or the server has refused an earlier copy of the SYN.
+func (c *callState) needsSlot(j *job, entry *flowtable.Entry) bool {
+	if !j.hdr.IsSYN() || !c.balancer.isLimited() || c.hasOffload {
 		return false
 	}
-	if !conntrack.IsUncountedHandshake(entry) {
-		return false
+	return conntrack.IsLocal(entry) && conntrack.HoldOf(entry) == slots.None
+}
+
+// admitSegment checks the ACK of a half-open flow against the limit, and counts its connection. It returns false if the
+// segment must be dropped, and true for any other packet. entry may be nil.
+func (c *callState) admitSegment(j *job, entry *flowtable.Entry) bool {
+	isACK := j.hdr.TCPFlags&(header.SYN|header.RST|header.ACK) == header.ACK
+	if entry == nil || !isACK || c.hasOffload || !conntrack.HoldOf(entry).IsHalfOpen() {
+		return true
 	}
-	stalls := &j.service.count.Stalls
-	if j.hdr.TCPFlags&header.RST != 0 {
-		if conntrack.IsNear(j.hdr.Seq, entry.Seq()) {
-			stalls.Remove(j.key)
-		}
-		return false
+	table := &j.service.count.Slots
+	if !c.balancer.isLimited() {
+		conntrack.SetHold(entry, table, table.AddConnection())
+		return true
 	}
-	if c.admits(j) {
-		stalls.Remove(j.key)
-		return false
+	limit := c.balancer.MaxConnections
+	if !c.view.foreign[j.key.Addr] && c.isDirect(j) {
+		limit = math.MaxInt
 	}
-	// Only a client that has got the SYN-ACK claims a place. Without translation that may not pass here, so any client does.
-	if !entry.HasFlags(conntrack.FlagTranslated) || c.nat.acknowledgesSYNACK(entry, j.hdr) {
-		stalls.Add(j.key, c.now)
-		conntrack.CountSegment(entry) // so that it is not taken for a forged one
+	if !c.completesHandshake(j, entry) {
+		// The ACK is most likely forged, or belongs to an earlier connection. But the server may take it for an earlier SYN
+		// cookie's, or it acknowledges the data of Fast Open. The connection then counts as soon as the server shows it.
+		return !table.IsFull(limit)
 	}
-	return true
+	if table.AdmitConnection(limit) {
+		conntrack.SetHold(entry, table, slots.Connection)
+		return true
+	}
+	conntrack.SetHold(entry, table, table.AddClaim(c.now))
+	return false
+}
+
+// completesHandshake reports whether a client's ACK is that of the server's SYN-ACK. If the SYN-ACK may have missed the
+// engine, any ACK is.
+func (c *callState) completesHandshake(j *job, entry *flowtable.Entry) bool {
+	if c.nat.hasSYNACK(entry) {
+		return c.nat.acknowledgesSYNACK(entry, j.hdr)
+	}
+	seesSYNACK := entry.HasFlags(conntrack.FlagTranslated) && conntrack.IsSeqTrusted(entry)
+	return !seesSYNACK
+}
+
+// mustSeeACK reports whether a handshake with this host must be intercepted, so that admitSegment gets its ACK.
+func (c *callState) mustSeeACK() bool { return c.hasSteering && c.balancer.isLimited() }
+
+// countInherited gives its slot to a TCP flow that has begun on this host without this engine. There is no check, since
+// the server has the connection already. After one end's FIN, the server may still be working for its client.
+func (c *callState) countInherited(entry *flowtable.Entry) {
+	table := c.view.slotsOf(entry)
+	switch state := conntrack.StateOf(entry); {
+	case table == nil:
+	case state == flowstate.Embryonic:
+		conntrack.SetHold(entry, table, table.AddOpening(c.now))
+	case conntrack.IsConnected(state):
+		conntrack.SetHold(entry, table, table.AddConnection())
+	}
+}
+
+// slotsOf returns the table that counts a flow's slot. It is nil if a peer serves the flow, or its service is newer than
+// the view.
+func (v *view) slotsOf(entry *flowtable.Entry) *slots.Table {
+	if !conntrack.IsLocal(entry) || int(entry.Key.Service) >= len(v.states) {
+		return nil
+	}
+	return &v.states[entry.Key.Service].count.Slots
 }
 
 // refuseAsFull turns a peer's SYN into a refusal for its entry host. The client must not see it. So it takes the tunnel even

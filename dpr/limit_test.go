@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/flow/slots"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
@@ -190,10 +191,7 @@ func TestForgedSYNsKeepNoClientOut(t *testing.T) {
 
 func TestOneVanishedClientLetsInOnlyAFewOthersEarly(t *testing.T) {
 	eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
-		vanished := plan(0).halfOpen()
-		for vanished.load() > 0 {
-			vanished.advance(250 * time.Millisecond)
-		}
+		plan(0).halfOpen().advance(2 * slots.Tick)
 		for i := range 4 {
 			plan(1 + i).halfOpen()
 		}
@@ -235,6 +233,7 @@ func TestFreePlaceInvitesEntryHostsInTurn(t *testing.T) {
 		}{{"h3", h3Addrs[i]}, {"h2", h2Addrs[i]}} {
 			sent := invited()
 			require.Len(t, sent, 1)
+			require.Empty(t, invited(), "the slot is reserved")
 			x.requireForward(sent[0], want.peer)
 			ends := dpr.FlowKey{Client: netip.AddrPortFrom(ownAddrs[i], 0), Frontend: netip.AddrPortFrom(want.frontend, 80)}
 			require.Equal(t, dpr.FlowKey{Client: ends.Frontend, Frontend: ends.Client}, endsIn(sent[0]))

@@ -55,6 +55,7 @@ func newBurst(h handshake, numPeers int, c control.Constraints) *burst {
 	h.constrainWeb(control.Constraints{MaxConnections: 1})
 	h.choose("self")
 	require.Equal(h.t, dpr.ToStack, h.fromNetwork(tcpFrom(withPort(h.from, -1), syn, 1000, 0)).Verdict)
+	require.Equal(h.t, dpr.ToStack, h.fromNetwork(tcpFrom(withPort(h.from, -1), ack, 1001, 1)).Verdict) // or the slot would lapse
 	c.MaxConnections = 1
 	h.constrainWeb(c, names...)
 	h.choose("h2")

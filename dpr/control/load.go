@@ -65,3 +65,28 @@ type Places interface {
 	// Await reports whether a place is free. It also arranges for a call of f when one may next become free.
 	Await(f func()) (isFree bool)
 }
+
+// Slots are Places that can leave slots to invited peers, and say what holds the slots. The engine uses these methods if
+// Sockets.Places has them. Otherwise its own clients may take the slot to which it has invited a peer.
+type Slots interface {
+	Places
+	// TakeUnreserved is like Take, but succeeds only if more than reserved slots are free.
+	TakeUnreserved(reserved int) bool
+	// AwaitUnreserved is like Await, but reports whether more than reserved slots are free.
+	AwaitUnreserved(reserved int, f func()) (isFree bool)
+	// Usage returns what holds the slots. Its Reserved is 0, since the engine keeps the reservations.
+	Usage() SlotUsage
+}
+
+// A SlotUsage says what holds the connection slots that Constraints.MaxConnections allows a service on this host. The sum
+// may exceed the limit: by direct clients, after the limit was lowered, or by the handshakes of a SYN flood.
+type SlotUsage struct {
+	// Connections have completed their handshakes, and their server has not closed them.
+	Connections int
+	// HalfOpen are the handshakes that have begun within about 3 s, and still wait for their client's ACK.
+	HalfOpen int
+	// Claimed are the handshakes whose ACK was dropped within about 3 s, since the server was full. They get the next slots.
+	Claimed int
+	// Reserved are the slots to which peers were invited a round trip ago at most.
+	Reserved int
+}

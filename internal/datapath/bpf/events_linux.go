@@ -95,9 +95,7 @@ func (dp *Datapath) reportCountChanges(ctx context.Context) error {
 	dp.mu.Unlock()
 	if err == nil {
 		err = events.run(ctx, func() {
-			if f := dp.progs.nat.onFreePlace.Swap(nil); f != nil {
-				(*f)()
-			}
+			dp.progs.nat.notifyFreeSlot()
 			if f := dp.onCountChange.Load(); f != nil {
 				(*f)()
 			}

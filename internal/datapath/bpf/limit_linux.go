@@ -3,8 +3,9 @@ package bpf
 import (
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/flow/conntrack"
+	"github.com/carom-dpr/carom/internal/flow/slots"
 )
 
 // This file is the router's side of limit.h.
@@ -18,51 +19,51 @@ func (t *natTable) setLimits(services map[string]datapath.Treatment) {
 	}
 }
 
-// places implements control.Places for the service with an index in the summary's loads.
+// places implements control.Slots for the service with an index in the summary's loads.
 type places struct {
 	table *natTable
 	index uint32
 }
 
-// Take is take_place for a SYN of the engine.
-func (p places) Take() bool {
+var _ control.Slots = places{}
+
+func (p places) counters() slots.Counters {
 	l := &p.table.summary.Loads[p.index]
-	if atomic.LoadUint32(&l.Limit) == 0 { // The engine is ahead of the programs in a reload.
+	return slots.Counters{Clock: &p.table.summary.WorkClock, Connections: &l.Connections, Opening: &l.Opening, Claims: &l.Stalled}
+}
+
+func (p places) limit() int { return int(atomic.LoadUint32(&p.table.summary.Loads[p.index].Limit)) }
+
+func (p places) Take() bool { return p.TakeUnreserved(0) }
+
+// TakeUnreserved is take_place for a SYN of the engine.
+func (p places) TakeUnreserved(reserved int) bool {
+	limit := p.limit()
+	if limit == 0 { // The engine is ahead of the programs in a reload.
 		return true
 	}
-	clock := atomic.LoadUint32(&p.table.summary.WorkClock)
-	slot := &l.Opening[clock%workSlots]
-	atomic.AddInt32(slot, 1)
-	if !p.fits(clock, 0) {
-		atomic.AddInt32(slot, -1)
-		return false
+	_, ok := p.counters().Take(limit, reserved)
+	if ok {
+		atomic.AddInt32(&p.table.summary.Loads[p.index].Granted, 1)
 	}
-	atomic.AddInt32(&l.Granted, 1)
-	return true
+	return ok
 }
 
-func (p places) Await(f func()) (isFree bool) {
+func (p places) Await(f func()) (isFree bool) { return p.AwaitUnreserved(0, f) }
+
+func (p places) AwaitUnreserved(reserved int, f func()) (isFree bool) {
 	p.table.onFreePlace.Store(&f)
 	atomic.StoreUint32(&p.table.summary.Loads[p.index].IsAwaited, 1)
-	return p.fits(atomic.LoadUint32(&p.table.summary.WorkClock), 1)
+	return p.counters().HasRoom(p.limit(), reserved)
 }
 
-// fits reports whether the limit allows one more handshake. uncounted is 1 if that is not in its slot yet, and otherwise 0.
-func (p places) fits(clock uint32, uncounted int32) bool {
-	l := &p.table.summary.Loads[p.index]
-	limit := int32(atomic.LoadUint32(&l.Limit))
-	opening := func(age uint32) int32 { return atomic.LoadInt32(&l.Opening[(clock-age)%workSlots]) }
-	held := uncounted + opening(0) + opening(1)
-	if overdue := opening(2); overdue <= limit/4 {
-		held += overdue
-	} else {
-		held -= conntrack.Overbooking * overdue
+func (p places) Usage() control.SlotUsage { return p.counters().Usage() }
+
+// notifyFreeSlot calls the function of places.Await, unless that was called already.
+func (t *natTable) notifyFreeSlot() {
+	if f := t.onFreePlace.Swap(nil); f != nil {
+		(*f)()
 	}
-	held = max(held, 1)
-	for age := range uint32(workTicks) {
-		held += atomic.LoadInt32(&l.Stalled[(clock-age)%workSlots])
-	}
-	return held+atomic.LoadInt32(&l.Connections) <= limit
 }
 
 // expirePlaces frees the places of the handshakes that are too old, and forgets the grants whose SYNs were lost.

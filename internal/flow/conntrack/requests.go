@@ -11,18 +11,25 @@ import (
 // see no others. The two marks share a word with the sequence number, so that header prediction needs no lock for them.
 
 // HostBits is how many bits a flowstate.PeerID may use.
-const HostBits = 30
+const HostBits = 29
+
+const hostMask = 1<<HostBits - 1
 
 const (
+	// markHold says that this host serves the flow, and that the bits of the PeerID have a slots.Hold; see slots.go.
+	markHold = 1 << (HostBits + iota)
 	// markAsks says that the client's latest segment had data. A response would have made it send a bare ACK.
-	markAsks = 1 << (HostBits + iota)
+	markAsks
 	// markBusy says that the client has sent a segment since ForgetBusy, as it does while it receives a response.
 	markBusy
 )
 
 // HostIn is HostOf for an assignment that was read without the lock.
 func HostIn(a flowtable.Assignment) flowstate.PeerID {
-	return flowstate.PeerID(a.Peer() &^ (markAsks | markBusy))
+	if a.Peer()&markHold != 0 {
+		return ThisHost
+	}
+	return flowstate.PeerID(a.Peer() & hostMask)
 }
 
 // FollowClient records a client's segment that ends ahead bytes after the expected sequence number, unless the assignment

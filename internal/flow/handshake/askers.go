@@ -10,11 +10,11 @@ import (
 	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
-// inviteGap is the least time from a refusal to its invitation, which must not overtake it. It is also how long an invited
-// host has the place to itself.
+// inviteGap is the least time from a refusal to its invitation, which must not overtake it. It is also the time between two
+// invitations, in which this host's own queue takes the slot to which it was invited.
 const inviteGap = time.Millisecond
 
-// An Asker is an entry host, possibly this one, whose SYN has found no place here.
+// An Asker is an entry host, possibly this one, whose SYN has found no slot here.
 type Asker struct {
 	Service  uint16
 	Host     flowstate.PeerID
@@ -23,8 +23,8 @@ type Asker struct {
 	since time.Duration
 }
 
-// Askers are those that are to be invited when a place is free. They take turns, or this host's own queue would
-// get each place, since it is the nearest.
+// Askers are those that are to be invited when a slot is free. They take turns, or this host's own queue would
+// get each slot, since it is the nearest.
 type Askers struct {
 	// Wake is signalled whenever Due becomes earlier.
 	Wake chan struct{}
@@ -47,27 +47,32 @@ func (as *Askers) Add(a Asker, now time.Duration) {
 	as.schedule(now + inviteGap)
 }
 
-// schedule sets Due, unless that is set, and so is no later.
+// schedule sets Due, unless that is earlier. The caller holds the lock, so only Hurry may intervene, which is earlier still.
 func (as *Askers) schedule(due time.Duration) {
-	if as.due.CompareAndSwap(0, int64(due)) {
+	was := as.due.Load()
+	isEarlier := was == 0 || int64(due) < was
+	if isEarlier && as.due.CompareAndSwap(was, int64(due)) {
 		cadence.Signal(as.Wake)
 	}
 }
 
-// Hurry makes Take due, since a place may be free. It takes no lock.
+// Hurry makes Take due, since a slot may be free. It takes no lock.
 func (as *Askers) Hurry() {
 	as.due.Store(1)
 	cadence.Signal(as.Wake)
 }
 
-// Take removes the first asker of each service that has a free place, and appends it to taken. If awaitPlace returns false,
-// it must arrange for a call of Hurry.
-func (as *Askers) Take(taken []Asker, now time.Duration, awaitPlace func(service uint16) (isFree bool)) []Asker {
+// Take removes the first asker of each service that has a free slot, and appends it to taken. If awaitSlot finds none, it
+// must arrange for a call of Hurry when one is released. It also returns when one may become free by itself, or 0.
+func (as *Askers) Take(taken []Asker, now time.Duration, awaitSlot func(service uint16) (isFree bool, retryAt time.Duration)) []Asker {
 	as.mu.Lock()
 	defer as.mu.Unlock()
 	as.due.Store(0)
 	as.list = slices.DeleteFunc(as.list, func(a Asker) (isInvited bool) {
-		if !awaitPlace(a.Service) {
+		if isFree, retryAt := awaitSlot(a.Service); !isFree {
+			if retryAt != 0 {
+				as.schedule(retryAt)
+			}
 			return false
 		}
 		isBehindOther := slices.ContainsFunc(taken, func(b Asker) bool { return a.Service == b.Service })

@@ -5,7 +5,7 @@
  * A handshake holds its place for WORK_TICKS, in the slot of its SYN's tick. Several processors may want the last place,
  * so each first counts itself in, then reads the count, and backs out if that is too high. */
 
-/* See Overbook in conntrack/counts.go. */
+/* See overbooking in internal/flow/slots/slots.go. */
 #define OVERBOOKING 3
 
 #define READ_ONCE(x) (*(volatile typeof(x) *)&(x))

@@ -1,0 +1,57 @@
+package slots
+
+import (
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// Reservations are the slots to which peers were invited. Each is kept from this host's own clients, and from further
+// invitations, until a peer's SYN is admitted or its deadline has passed. Any peer's SYN will do: a queue waits for its
+// invitation, so peers need no fence against each other.
+//
+// The kernel may admit that SYN without the engine. So the methods take admitted, the running total of the peers' SYNs.
+// While no slot is reserved, Count takes no lock.
+type Reservations struct {
+	length atomic.Int32
+
+	mu        sync.Mutex
+	deadlines []time.Duration // in ascending order
+	admitted  uint64          // as of the last call
+}
+
+// Add reserves a slot until a deadline.
+func (r *Reservations) Add(deadline time.Duration, admitted uint64, now time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.update(admitted, now)
+	i, _ := slices.BinarySearch(r.deadlines, deadline)
+	r.deadlines = slices.Insert(r.deadlines, i, deadline)
+	r.length.Add(1)
+}
+
+// Count returns how many slots are reserved, and the first deadline, or 0.
+func (r *Reservations) Count(admitted uint64, now time.Duration) (n int, first time.Duration) {
+	if r.length.Load() == 0 {
+		return 0, 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.update(admitted, now)
+	if len(r.deadlines) == 0 {
+		return 0, 0
+	}
+	return len(r.deadlines), r.deadlines[0]
+}
+
+// update ends the reservations that were used, and then those that are overdue. In the other order, a SYN that has come in
+// time but is noticed late would end a second reservation.
+func (r *Reservations) update(admitted uint64, now time.Duration) {
+	admitted = max(admitted, r.admitted) // another goroutine may have read the total later
+	used := int(min(admitted-r.admitted, uint64(len(r.deadlines))))
+	r.admitted = admitted
+	overdue, _ := slices.BinarySearch(r.deadlines, now+1)
+	r.deadlines = slices.Delete(r.deadlines, 0, max(used, overdue))
+	r.length.Store(int32(len(r.deadlines)))
+}
