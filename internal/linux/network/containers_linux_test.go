@@ -1,0 +1,156 @@
+package network
+
+import (
+	"io"
+	"net"
+	"net/netip"
+	"os/exec"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/flow/expiry"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// A watchedConn is a connection with both its ends.
+type watchedConn struct {
+	key            dpr.FlowKey
+	client, server *net.TCPConn
+}
+
+func (h *bareHost) connectWatched(t *testing.T, to netip.AddrPort, ln net.Listener) watchedConn {
+	client, err := h.DialContext(t.Context(), "tcp", to.String())
+	require.NoError(t, err)
+	t.Cleanup(func() { client.Close() })
+	server, err := ln.Accept()
+	require.NoError(t, err)
+	t.Cleanup(func() { server.Close() })
+	key := dpr.FlowKey{Client: netip.MustParseAddrPort(client.LocalAddr().String()), Frontend: to}
+	return watchedConn{key: key, client: client.(*net.TCPConn), server: server.(*net.TCPConn)}
+}
+
+// stall makes the server write more than the client takes, so that no FIN can leave.
+func (c watchedConn) stall(t *testing.T) {
+	raw, err := c.server.SyscallConn()
+	require.NoError(t, err)
+	chunk := make([]byte, 1<<20)
+	require.NoError(t, raw.Write(func(fd uintptr) bool {
+		for {
+			if _, err := unix.Write(int(fd), chunk); err != nil {
+				return true
+			}
+		}
+	}))
+}
+
+// vanish ends the server's socket without a packet, as a kernel does that gives up on a client.
+func (c watchedConn) vanish(t *testing.T) {
+	require.NoError(t, lab.Control(c.server, func(fd int) error { return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_REPAIR, 1) }))
+	require.NoError(t, c.server.Close())
+}
+
+func findingFor(t *testing.T, sockets *Sockets, key dpr.FlowKey) expiry.Finding {
+	sockets.containersRestUntil = time.Time{}
+	findings, err := sockets.Find([]dpr.FlowKey{key}, true)
+	require.NoError(t, err)
+	return findings[0]
+}
+
+func TestFindTellsWhetherAServerHasAConnection(t *testing.T) {
+	l := lab.NewForUntimedTest(t, lab.NFTables, lab.IPv6)
+	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
+	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
+	container, err := l.AddContainer(h.Host, "container", lab.PublishedPort{Network: "tcp", Port: 82, To: 8080})
+	require.NoError(t, err)
+	container.SpawnForTest(t, exec.Command(skip.Without(t, "sleep"), "1000"))
+	h.Nft(t, `add table inet t
+		add chain inet t nat { type nat hook prerouting priority -101; }
+		add rule inet t nat tcp dport 81 redirect to 8081`)
+	sockets := h.open(t, "192.0.2.1").Sockets
+	present := expiry.Finding{Socket: control.SocketOpen, Presence: expiry.Present}
+	closed := expiry.Finding{Socket: control.SocketOpen, Presence: expiry.Closed}
+
+	for _, server := range []struct {
+		name     string
+		port     uint16
+		listener net.Listener
+		vanished control.SocketState
+	}{
+		{"on the host", 80, h.listenOn(t, "", ":80"), control.SocketGone},
+		{"in a container", 82, (&bareHost{container}).listenOn(t, "", ":8080"), control.SocketOpen},
+		{"behind a redirect", 81, h.listenOn(t, "", ":8081"), control.SocketOpen},
+	} {
+		for _, addr := range h.Addrs() {
+			t.Run(server.name+" at "+addr.String(), func(t *testing.T) {
+				connect := func() watchedConn {
+					c := client.connectWatched(t, netip.AddrPortFrom(addr, server.port), server.listener)
+					require.Equal(t, present, findingFor(t, sockets, c.key), "the control")
+					return c
+				}
+				c := connect()
+				c.stall(t)
+				require.Equal(t, present, findingFor(t, sockets, c.key), "the client does not read")
+				require.NoError(t, c.server.Close())
+				require.Equal(t, closed, findingFor(t, sockets, c.key), "closed behind unread data")
+
+				c = connect()
+				require.NoError(t, c.client.CloseWrite())
+				_, err := c.server.Read(make([]byte, 1))
+				require.ErrorIs(t, err, io.EOF)
+				c.stall(t)
+				require.Equal(t, present, findingFor(t, sockets, c.key), "only the client has closed")
+				require.NoError(t, c.server.CloseWrite())
+				require.Equal(t, closed, findingFor(t, sockets, c.key), "both have closed")
+
+				if server.port == 81 {
+					return // This host has several addresses, so the socket might be in a container of its own.
+				}
+				c = connect()
+				c.vanish(t)
+				require.Equal(t, expiry.Finding{Socket: server.vanished, Presence: expiry.Missing}, findingFor(t, sockets, c.key), "vanished")
+			})
+		}
+	}
+}
+
+// A miss frees a slot only where connections are known to be tracked, also to an earlier router.
+func TestForgottenConnectionIsMissing(t *testing.T) {
+	l := lab.NewForUntimedTest(t, lab.NFTables)
+	client := addBareHost(t, l, "client", "192.0.2.9/24")
+	h := addBareHost(t, l, "a", "192.0.2.1/24")
+	h.Nft(t, `add table ip t
+		add chain ip t nat { type nat hook prerouting priority -100; }
+		add rule ip t nat tcp dport 80 redirect to 8080`)
+	key := client.connect(t, "192.0.2.1:80", h.listenOn(t, "", ":8080"))
+	first := h.open(t, "192.0.2.1").Sockets
+	require.Equal(t, expiry.Present, findingFor(t, first, key).Presence, "the control")
+	require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
+	missing := expiry.Finding{Socket: control.SocketUnknown, Presence: expiry.Missing}
+	require.Equal(t, missing, findingFor(t, first, key))
+
+	next := h.open(t, "192.0.2.1").Sockets
+	require.Zero(t, findingFor(t, next, key), "it may be blind there")
+	next.AddNATPorts(first.NATPorts())
+	require.Equal(t, missing, findingFor(t, next, key))
+	require.Zero(t, findingFor(t, next, unusedAt(netip.MustParseAddrPort("192.0.2.1:81"))), "at another port")
+}
+
+func FuzzProcNet(f *testing.F) {
+	f.Add("   0: 020011AC:0050 167100CB:9C40 04 00000000:00000000\n")
+	f.Add("fd000017000000000000000000000002 02 40 00 80     eth0\n")
+	f.Add("Main:\n  |-- 172.17.0.2\n     /32 host LOCAL\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		for _, a := range append(parseFIBTrie(text), parseIfInet6(text)...) {
+			require.True(t, a.IsValid())
+		}
+		parseSocketLine(text)
+		parseReplyTuple([]byte(text))
+	})
+}
