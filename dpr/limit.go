@@ -131,7 +131,7 @@ func (c *callState) needsSlot(j *job, entry *flowtable.Entry) bool {
 	if !j.hdr.IsSYN() || !c.balancer.isLimited() || c.hasOffload {
 		return false
 	}
-	return conntrack.IsLocal(entry) && conntrack.HoldOf(entry) == slots.None
+	return conntrack.IsLocal(entry) && conntrack.HoldOf(entry).IsFree()
 }
 
 // admitSegment checks the ACK of a half-open flow against the limit, and counts its connection. It returns false if the

@@ -29,7 +29,9 @@ var _ control.Slots = places{}
 
 func (p places) counters() slots.Counters {
 	l := &p.table.summary.Loads[p.index]
-	return slots.Counters{Clock: &p.table.summary.WorkClock, Connections: &l.Connections, Opening: &l.Opening, Claims: &l.Stalled}
+	return slots.Counters{
+		Clock: &p.table.summary.WorkClock, Connections: &l.Connections, Freed: &l.Pad.Freed, Opening: &l.Opening, Claims: &l.Stalled,
+	}
 }
 
 func (p places) limit() int { return int(atomic.LoadUint32(&p.table.summary.Loads[p.index].Limit)) }

@@ -35,6 +35,7 @@ func TestLimit(t *testing.T) {
 		}{
 			{"full server", fullServer}, {"overdue handshake", overdueHandshake}, {"invitation", invitation}, {"above the SYN rate", aboveSYNRate},
 			{"refusal without a router", refusalWithoutRouter},
+			{"closed behind data", closedBehindData}, {"missing connection", missingConnection}, {"stale count of freed slots", staleCountOfFreed},
 		} {
 			t.Run(family+"/"+part.name, func(t *testing.T) {
 				requireFamily(t, i)

@@ -43,15 +43,23 @@ func (f *TCPFlow) FreeSlot() {
 	}
 }
 
+// CloseSlot is FreeSlot for good, since the server has closed its socket.
+func (f *TCPFlow) CloseSlot() {
+	if !HoldOf(f.Entry).IsHalfOpen() {
+		f.setHold(slots.Closed)
+	}
+}
+
 // keepSlot counts a connection that its server has, even beyond the limit.
 func (f *TCPFlow) keepSlot() {
-	if f.Slots != nil && HoldOf(f.Entry) != slots.Connection && !f.hasServerFIN() {
+	hold := HoldOf(f.Entry)
+	if f.Slots != nil && hold != slots.Connection && hold != slots.Closed && !f.hasServerFIN() {
 		f.setHold(f.Slots.AddConnection())
 	}
 }
 
-// regainSlot is keepSlot for a client's segment that disproves the end of its connection. It completes no handshake.
-func (f *TCPFlow) regainSlot() {
+// RegainSlot is keepSlot for a client's segment or a lookup that disproves a connection's end. It completes no handshake.
+func (f *TCPFlow) RegainSlot() {
 	if HoldOf(f.Entry) == slots.None {
 		f.keepSlot()
 	}
@@ -69,7 +77,7 @@ func (f *TCPFlow) trackSlotByReply(h *header.Packet) {
 	case h.TCPFlags&header.FIN != 0:
 		f.setHold(slots.None)
 	case h.TCPFlags&header.SYN != 0:
-		if hold == slots.None { // a new connection has these ports
+		if hold.IsFree() { // a new connection has these ports
 			f.setHold(slots.HalfOpen)
 		}
 	case h.PayloadLen > 0 && StateOf(f.Entry) != flowstate.Closed:

@@ -47,6 +47,13 @@ func (as *Askers) Add(a Asker, now time.Duration) {
 	as.schedule(now + inviteGap)
 }
 
+// HasAskedSince reports whether a host that still waits for its invitation to a service was refused at a time or later.
+func (as *Askers) HasAskedSince(service uint16, t time.Duration) bool {
+	as.mu.Lock()
+	defer as.mu.Unlock()
+	return slices.ContainsFunc(as.list, func(a Asker) bool { return a.Service == service && a.since >= t })
+}
+
 // schedule sets Due, unless that is earlier. The caller holds the lock, so only Hurry may intervene, which is earlier still.
 func (as *Askers) schedule(due time.Duration) {
 	was := as.due.Load()

@@ -7,6 +7,7 @@
 //	the ACK of the SYN-ACK                              passes if the server has fewer connections than its limit;
 //	                                                    otherwise it is dropped, and claims the next slot for three ticks
 //	the server's FIN, a reset, the flow's removal       the slot is free
+//	a lookup that finds the socket closed or gone       the slot is free; see expiry/slots.go
 //
 // The check of the ACK alone keeps the limit exact. So during a SYN flood, more SYNs are admitted than there are slots.
 //
@@ -49,6 +50,8 @@ type Counters struct {
 	Clock *uint32
 	// Connections have completed their handshakes, and their server has not closed them.
 	Connections *int32
+	// Freed are those of the Connections whose slots a lookup has freed. It is nil if they leave Connections instead.
+	Freed *int32
 	// Opening has the half-open connections, by the tick of their first SYN.
 	Opening *Ring
 	// Claims has the handshakes whose ACK was dropped, by the tick of the latest one. New SYNs leave them the next slots,
@@ -83,14 +86,23 @@ func (c Counters) fits(clock uint32, uncounted int32, limit, reserved int) bool 
 	}
 	held = max(held, 1) + sumRecent(c.Claims, clock)
 	// Connections is read last, since a handshake is counted there before it leaves its ring.
-	return int(held+atomic.LoadInt32(c.Connections))+reserved <= limit
+	return int(held+c.heldByConnections())+reserved <= limit
+}
+
+// heldByConnections is held_slots of limit.h.
+func (c Counters) heldByConnections() int32 {
+	n := atomic.LoadInt32(c.Connections)
+	if c.Freed != nil {
+		n -= atomic.LoadInt32(c.Freed)
+	}
+	return n
 }
 
 // Usage returns what holds the slots, apart from reservations.
 func (c Counters) Usage() control.SlotUsage {
 	clock := atomic.LoadUint32(c.Clock)
 	return control.SlotUsage{
-		Connections: int(max(atomic.LoadInt32(c.Connections), 0)),
+		Connections: int(max(c.heldByConnections(), 0)),
 		HalfOpen:    int(max(sumRecent(c.Opening, clock), 0)),
 		Claimed:     int(max(sumRecent(c.Claims, clock), 0)),
 	}

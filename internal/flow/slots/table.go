@@ -22,6 +22,8 @@ const (
 	Connection Hold = 1
 	// HalfOpen marks a flow whose client's ACK is still to be checked. By itself it is no slot.
 	HalfOpen Hold = 2
+	// Closed is like None, for a connection that its server has closed. The data before its FIN takes no slot again.
+	Closed Hold = 4
 
 	opening = HalfOpen | 4
 	claim   = HalfOpen | 8
@@ -29,6 +31,9 @@ const (
 	kindBits = 4
 	tickMask = 1<<(HoldBits-kindBits) - 1
 )
+
+// IsFree reports whether the flow has no slot, and is not half open. A new connection on its ports needs a slot.
+func (h Hold) IsFree() bool { return h == None || h == Closed }
 
 // IsHalfOpen reports whether the flow's ACK is still to be checked, whether or not its slot has lapsed.
 func (h Hold) IsHalfOpen() bool { return h&HalfOpen != 0 }

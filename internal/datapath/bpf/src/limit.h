@@ -21,6 +21,15 @@ static __always_inline int keeps_limit(struct load *l)
 	return heartbeat_fresh(r) || (r && bpf_ktime_get_ns() < r->wait_until);
 }
 
+/* held_slots returns how many connections hold a slot. A freed connection that ends leaves pad.freed first, so that is
+ * read last. */
+static __always_inline __s32 held_slots(struct load *l)
+{
+	const __s32 connections = READ_ONCE(l->connections);
+
+	return connections - READ_ONCE(l->pad.freed);
+}
+
 /* take_place takes a place for a peer's SYN in a tick, and tells whether there was one. Take in limit_linux.go does
  * the same for this host's clients. */
 static __always_inline int take_place(struct load *l, __u32 tick)
@@ -37,7 +46,7 @@ static __always_inline int take_place(struct load *l, __u32 tick)
 	for (__u32 age = 0; age < WORK_TICKS; age++)
 		held += READ_ONCE(l->stalled[(tick - age) % WORK_SLOTS]);
 	/* This is read last, since a handshake is counted here before it leaves its slot. */
-	if (held + READ_ONCE(l->connections) <= (__s32)l->limit)
+	if (held + held_slots(l) <= (__s32)l->limit)
 		return 1;
 	__sync_fetch_and_add(slot, -1);
 	return 0;
@@ -70,6 +79,17 @@ VERIFIED_ALONE int admit_syn(struct packet *p, __u32 load_index, __u32 *tick)
 	return 1;
 }
 
+/* completes_handshake tells from an entry's flags whether a client's segment has completed a handshake. On the ports
+ * of an open connection, the new one inherits the slot, unless that was freed. */
+static __always_inline int completes_handshake(__u32 before, __u32 after)
+{
+	const int replaces_freed = is_freed(before) && before & ~after & NAT_OFFERED;
+
+	if (!has_place(after))
+		return 0;
+	return !has_place(before) || replaces_freed;
+}
+
 /* admit_connection is called when a client's segment has completed a handshake. If the server has no room for that, it
  * undoes the completion and returns 0. Only this makes the limit exact, since it depends on a single counter. */
 static __always_inline int admit_connection(struct nat_summary *sum, struct packet *p, struct nat_entry *e, __u32 flags_before)
@@ -79,7 +99,7 @@ static __always_inline int admit_connection(struct nat_summary *sum, struct pack
 	const int needs_place = p->redirected || e->opening_at || e->stalled_at || flags_before & NAT_OFFERED;
 
 	nat_end_handshake(sum, e);
-	if (!needs_place || !keeps_limit(l) || READ_ONCE(l->connections) <= (__s32)l->limit)
+	if (!needs_place || !keeps_limit(l) || held_slots(l) <= (__s32)l->limit)
 		return 1;
 	nat_change_flags(sum, e, 0, NAT_ASSURED);
 	move_to_slot(sum, l->stalled, &e->stalled_at, sum->work_clock); /* New SYNs leave it the next place. */

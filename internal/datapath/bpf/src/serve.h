@@ -153,7 +153,7 @@ VERIFIED_ALONE int serve_locally(struct __sk_buff *skb, struct packet *p)
 
 		sample_client_segment(p, &inner);
 		tracked = nat_track_client(skb, p, sum, e);
-		if (has_place(e->flags) && !has_place(flags_before) && !admit_connection(sum, p, e, flags_before))
+		if (completes_handshake(flags_before, e->flags) && !admit_connection(sum, p, e, flags_before))
 			return drop(STAT_HELD);
 		if (action == NAT_KEEP) /* A new entry joins its queue in any case. */
 			action = tracked;

@@ -18,7 +18,11 @@ struct load {
 	__s32 connections;   /* those that have a place */
 	__s32 granted;       /* SYNs on their way from the engine, which has taken their places */
 	__u32 is_awaited;    /* not 0 while the router's process waits for a free place */
-	__u8 pad[24];
+	/* Releases share this map only if these members have the same names, so new counters are inside this one. */
+	struct {
+		__s32 freed; /* those of the connections whose slots a lookup has freed; an older release ignores it */
+		__u8 unused[20];
+	} pad;
 	__s32 stalled[WORK_SLOTS]; /* handshakes, by their stalled_at */
 	__s32 opening[WORK_SLOTS]; /* handshakes, by their opening_at */
 	__s32 waiting[WORK_SLOTS]; /* connections, by their waiting_since */

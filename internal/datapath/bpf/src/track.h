@@ -28,7 +28,7 @@ static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum,
 	e->flags = new;
 	bpf_spin_unlock(&e->lock);
 	nat_update_counts(sum, e->load_index, old, new);
-	if (has_place(old) && !has_place(new))
+	if (holds_slot(old) && !holds_slot(new))
 		notify_free_place(sum, load_of(sum, e));
 	if (is_established(old) && !is_established(new)) {
 		nat_set_waiting(sum, e, 0);
@@ -254,8 +254,8 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 	const __u32 ack = bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
 	__u32 set = NAT_REPLIED;
-	/* An ordinary segment shows that the server has ignored the resets before it. */
-	__u32 clear = NAT_RESET | NAT_MAYBE_RESET;
+	/* An ordinary segment shows that the server has ignored the resets before it, and still has the connection. */
+	__u32 clear = NAT_RESET | NAT_MAYBE_RESET | NAT_SOCKET_MISSING;
 	__u32 new_bytes = 0;
 	enum nat_action action;
 

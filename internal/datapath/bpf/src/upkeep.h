@@ -7,6 +7,8 @@ enum expiry_action {
 	EXPIRY_DELETE,
 	EXPIRY_UNCOUNT, /* a UDP session is no load until its next datagram */
 	EXPIRY_RELEASE, /* a UDP flow is no load until it has become a session again */
+	EXPIRY_CLOSED,  /* a connection gets NAT_SOCKET_CLOSED */
+	EXPIRY_MISSING, /* a connection gets NAT_SOCKET_MISSING */
 };
 
 /* An entry that the router's process has found to be over, and its state then. The flags reveal a
@@ -36,6 +38,10 @@ int nat_expire(struct __sk_buff *skb)
 		e->requests = 0;
 	if (expiry.action == EXPIRY_DELETE)
 		nat_delete(sum, &expiry.inner, e, 1);
+	else if (expiry.action == EXPIRY_CLOSED)
+		nat_change_flags(sum, e, NAT_SOCKET_CLOSED, 0);
+	else if (expiry.action == EXPIRY_MISSING)
+		nat_change_flags(sum, e, NAT_SOCKET_MISSING, 0);
 	else
 		nat_change_flags(sum, e, 0, NAT_SESSION);
 	return 0;
