@@ -28,6 +28,8 @@ type checkpoint struct {
 	// DefaultID is the ID by which the peers know this host at Addr. Both are zero if the ID was configured.
 	DefaultID string     `json:"default_id,omitempty"`
 	Addr      netip.Addr `json:"addr,omitzero"`
+	// NATPorts are those of a datapath.NATObserver.
+	NATPorts []uint16 `json:"nat_ports,omitempty"`
 }
 
 // InheritedID returns the ID with which a node is to start on a machine. Peers know the open connections and the bound clients
@@ -51,21 +53,23 @@ type checkpointer struct {
 
 	text        []byte
 	endpoints   []dpr.Service // those in text
+	natPorts    []uint16      // those in text
 	hasTakeover bool          // this host has taken over a peer, as of text
 }
 
-// update encodes the checkpoint again if that is due, or if the endpoints have changed.
-func (c *checkpointer) update(host *spec.Identity, origin platform.Origin, out *cluster.Output, endpoints []dpr.Service) {
-	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) {
+// update encodes the checkpoint again if that is due, or if the endpoints or the ports behind NAT have changed.
+func (c *checkpointer) update(host *spec.Identity, origin platform.Origin, out *cluster.Output, endpoints []dpr.Service, natPorts []uint16) {
+	if !c.isDue && reflect.DeepEqual(endpoints, c.endpoints) && slices.Equal(natPorts, c.natPorts) {
 		return
 	}
 	saved := checkpoint{Legacy: spec.NewLegacy(host.Cluster, endpoints), Origin: origin, Written: out.Now, Records: out.Records(out.Now)}
+	saved.NATPorts = natPorts
 	if host.HasDefaultID {
 		saved.DefaultID = host.ID
 		saved.Addr = host.Addr
 	}
 	text, _ := json.Marshal(saved) // Plain data cannot fail to encode.
-	*c = checkpointer{text: text, endpoints: endpoints, hasTakeover: len(takeover.Owners(out)) > 0}
+	*c = checkpointer{text: text, endpoints: endpoints, natPorts: natPorts, hasTakeover: len(takeover.Owners(out)) > 0}
 }
 
 // decodeCheckpoint decodes a checkpoint, and adds the time since it was written to the ages in its records. name is

@@ -3,6 +3,7 @@ package controlplane
 import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // prepare sets up the parts before the first round. It takes over from the last router, and then applies the first specification
@@ -20,6 +21,9 @@ func (l *loop) prepare() error {
 	// of the peers and the takeovers that the previous router has left.
 	inherited := decodeCheckpoint(l.firstSpec.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.firstSpec.Logger)
 	l.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
+	if observer, ok := l.parts.Datapath.(datapath.NATObserver); ok {
+		observer.AddNATPorts(inherited.NATPorts)
+	}
 	l.knowsPeers = len(inherited.Records) > 0 && !inherited.mayLackUDPFlows(first, l.parts.DatapathKind)
 	summary := l.pickers.Inherit(first, inherited.Services(), l.parts.Datapath.InheritedWait)
 	l.publish(func(st *loopState) { st.Summary = summary })
