@@ -177,13 +177,14 @@ func (c *callState) completesHandshake(j *job, entry *flowtable.Entry) bool {
 func (c *callState) mustSeeACK() bool { return c.hasSteering && c.balancer.isLimited() }
 
 // countInherited gives its slot to a TCP flow that has begun on this host without this engine. There is no check, since
-// the server has the connection already. After one end's FIN, the server may still be working for its client.
+// the server has the connection already. After one end's FIN, the server may still be working for its client. The
+// age of a handshake is unknown, so its slot counts as lapsed.
 func (c *callState) countInherited(entry *flowtable.Entry) {
 	table := c.view.slotsOf(entry)
 	switch state := conntrack.StateOf(entry); {
 	case table == nil:
 	case state == flowstate.Embryonic:
-		conntrack.SetHold(entry, table, table.AddOpening(c.now))
+		conntrack.SetHold(entry, table, slots.HalfOpen)
 	case conntrack.IsConnected(state):
 		conntrack.SetHold(entry, table, table.AddConnection())
 	}

@@ -218,7 +218,7 @@ func TestInheritedFlowsHoldSlotsUntilTheyAreRemoved(t *testing.T) {
 			for _, f := range flows {
 				require.True(t, x.AddFlow(f, x.now))
 			}
-			require.Equal(t, control.SlotUsage{Connections: 3, HalfOpen: 1}, x.slotUsage())
+			require.Equal(t, control.SlotUsage{Connections: 3}, x.slotUsage())
 		}
 		require.Equal(t, dpr.Drop, x.plan(direct, from).offerACK(1))
 		for _, f := range flows {
