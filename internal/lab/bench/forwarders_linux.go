@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os/exec"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -26,6 +27,8 @@ type forwarder struct {
 	routed bool
 	// ipv6 makes the client and the hosts use IPv6.
 	ipv6 bool
+	// maxConnections is the limit of its routers' TCP service, or 0.
+	maxConnections int
 	// program is another build of this program that runs its routers.
 	program string
 	// userspace is set if its routers have the datapath in user space. It then is in a separate table.
@@ -51,7 +54,7 @@ const (
 )
 
 // forwarders are the forwarders that the lab compares, in the order of the table.
-var forwarders = append([]forwarder{
+var forwarders = slices.Concat([]forwarder{
 	{name: direct, setUp: setUpDirect},
 	{name: oneHop, setUp: setUpOneHop},
 	{name: nftables, needs: "nft", setUp: setUpDNAT},
@@ -63,7 +66,7 @@ var forwarders = append([]forwarder{
 	{name: directRouted, setUp: setUpDirect, routed: true, pairsOnly: true},
 	{name: caromTunnel, setUp: setUpRedirect, routed: true, pairsOnly: true},
 	{name: caromTunnelAndBack, setUp: setUpTunnelAndBack, pairsOnly: true},
-}, userspaceForwarders()...)
+}, userspaceForwarders(), limitedForwarders())
 
 func checkInstalled(program string) error {
 	if _, err := exec.LookPath(program); err != nil {
@@ -179,7 +182,7 @@ func setUpRedirect(w *testbed) error {
 	return w.StartRouters(func(i int) launch.Role {
 		return &nodeRole{
 			ID: w.Hosts[i].Name(), Addr: w.addr(w.Hosts[i]), Peers: w.peers(), Userspace: w.userspace,
-			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil,
+			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil, MaxConnections: w.maxConnections,
 		}
 	})
 }
@@ -195,7 +198,7 @@ func setUpLocal(w *testbed) error {
 	if _, err := w.Start(w.entry, &serverRole{Name: w.servingName()}); err != nil {
 		return err
 	}
-	r := &nodeRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace}
+	r := &nodeRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace, MaxConnections: w.maxConnections}
 	if err := w.StartRouter(0, r); err != nil {
 		return err
 	}

@@ -1,0 +1,44 @@
+package main
+
+import (
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/node/access"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// unreachedLimit is a Service.MaxConnections that the measurements do not reach, apart from their parked connections.
+const unreachedLimit = 1000
+
+// withLimit returns the name of a forwarder's copy whose servers have unreachedLimit.
+func withLimit(name string) string { return name + ", with a limit" }
+
+// limitedForwarders returns these copies, for a host's own clients and for redirected ones on both datapaths.
+func limitedForwarders() []forwarder {
+	list := []forwarder{
+		{name: caromLocal, setUp: setUpLocal},
+		{name: caromL2, setUp: setUpRedirect},
+		{name: userspaceLocal, setUp: setUpLocal, userspace: &userspaceRouter{}},
+		{name: userspaceL2, setUp: setUpRedirect, userspace: &userspaceRouter{Mode: dpr.L2}},
+	}
+	for i := range list {
+		list[i].name = withLimit(list[i].name)
+		list[i].maxConnections = unreachedLimit
+		list[i].pairsOnly = true
+	}
+	return list
+}
+
+// limitComparison says what a limit that is not reached costs a forwarder in new connections.
+func limitComparison(name string) comparison { return comparison{rowHTTPConn, withLimit(name), name} }
+
+// localHost chooses as the policy "stay" does. That one makes a dry run, which lifts the limit.
+type localHost struct{}
+
+func (localHost) Build(s *lb.Snapshot) lb.Picker { return policies.Stay{}.Build(s) }
+
+// keepsLimit reports whether a router has a limit in force.
+func keepsLimit(n *node.Node) bool {
+	return access.Inspector(n).Status().Services["tcp"].MaxConnections > 0
+}
