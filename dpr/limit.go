@@ -142,7 +142,7 @@ func (c *callState) admitSegment(j *job, entry *flowtable.Entry) bool {
 		return true
 	}
 	table := &j.service.count.Slots
-	if !c.balancer.isLimited() {
+	if !c.balancer.isLimited() || conntrack.HoldOf(entry).IsPresumed() {
 		conntrack.SetHold(entry, table, table.AddConnection())
 		return true
 	}
@@ -174,6 +174,7 @@ func (c *callState) completesHandshake(j *job, entry *flowtable.Entry) bool {
 }
 
 // mustSeeACK reports whether a handshake with this host must be intercepted, so that admitSegment gets its ACK.
+// limit_presumed.go has an exception.
 func (c *callState) mustSeeACK() bool { return c.hasSteering && c.balancer.isLimited() }
 
 // countInherited gives its slot to a TCP flow that has begun on this host without this engine. There is no check, since

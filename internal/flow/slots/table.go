@@ -25,8 +25,9 @@ const (
 	// Closed is like None, for a connection that its server has closed. The data before its FIN takes no slot again.
 	Closed Hold = 4
 
-	opening = HalfOpen | 4
-	claim   = HalfOpen | 8
+	opening  = HalfOpen | 4
+	claim    = HalfOpen | 8
+	presumed = opening | claim
 
 	kindBits = 4
 	tickMask = 1<<(HoldBits-kindBits) - 1
@@ -142,7 +143,7 @@ func (t *Table) IsFull(limit int) bool { return int(atomic.LoadInt32(&t.connecti
 func (t *Table) Release(h Hold) {
 	age := (atomic.LoadUint32(&t.clock) - h.tick()) & tickMask
 	switch {
-	case h == Connection:
+	case h == Connection, h.IsPresumed():
 		atomic.AddInt32(&t.connections, -1)
 	case age >= Lifetime:
 		return
