@@ -152,7 +152,7 @@ func TestFreedConnectionGoesOn(t *testing.T) {
 }
 
 func TestCheckOfManyHoldersTakesTurns(t *testing.T) {
-	const limit = expiry.MaxSlotLookups + 100
+	const limit = expiry.MaxSlotLookups * 5 / 4
 	x := newNATFixture(t, dpr.Config{MaxFlows: 2 * limit}, true)
 	x.constrainWeb(control.Constraints{MaxConnections: limit})
 	x.kernel.presence = map[dpr.FlowKey]expiry.Presence{}
