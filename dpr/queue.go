@@ -51,7 +51,11 @@ func (o *opener) isWaiting(j *job) bool {
 func (o *opener) joinQueue(j *job, hs *handshake.Slot, host PeerID, why handshake.Cause) bool {
 	j.service.count.Returned.Add(uint64(hs.Redirects))
 	o.noteAttempt(j, hs.ISN(), NoPeer, control.Waiting)
-	return o.handshakes.Wait(hs, o.queueOf(j, host), why, &j.service.count.Queued, o.now)
+	hasRoom := o.handshakes.Wait(hs, o.queueOf(j, host), why, &j.service.count.Queued, o.now)
+	if !hasRoom {
+		j.service.count.RefusedByQueue.Add(1)
+	}
+	return hasRoom
 }
 
 // wait is joinQueue for a SYN that needs a verdict.
@@ -152,6 +156,7 @@ func (o *opener) mayRetry(j *job, queue handshake.Queue, peer PeerID) bool {
 // reset would wait once more.
 func (o *opener) refuseAfterWait(p *Packet, j *job) {
 	o.countRefusal(j, j.hdr.Seq)
+	j.service.count.RefusedByQueue.Add(1)
 	if hasOneSender(j.hdr) {
 		o.assigner.sender.replyReset(p, j.hdr)
 	}

@@ -258,6 +258,7 @@ func TestQueueRefusesAfterTenSecondsAndBeyondItsLength(t *testing.T) {
 		require.Len(t, c.refused, 1025, "the limit on resets must not make a client wait again")
 		require.True(t, slices.IsSorted(c.refused[1:]))
 		require.Equal(t, dpr.ServiceStats{Served: 1, Refused: 1025}, c.Stats().Services["web"])
+		require.EqualValues(t, 1025, c.Control().Load.Service("web").RefusedByQueue)
 	})
 }
 

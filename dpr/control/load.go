@@ -35,6 +35,9 @@ type Load interface {
 type ServiceLoad struct {
 	// Served, RedirectedOut and RedirectedIn count the service's new flows, as in dpr.ServiceStats.
 	Served, RedirectedOut, RedirectedIn uint64
+	// RefusedByQueue is the part of dpr.ServiceStats.Refused that is due to Constraints.MaxConnections, here or at peers:
+	// this host's queue was full, or the client had waited there too long.
+	RefusedByQueue uint64
 	// Serving is the number of open connections that this host serves. It suits as lb.Feed.Live of this host. The engine
 	// updates it before each choice, and at each tick.
 	//
