@@ -28,6 +28,7 @@ type Description struct {
 
 	Settings []status.CommonSetting   `json:"settings"`
 	DryRuns  map[string]status.DryRun `json:"dry_runs"` // by service, for those that it can serve
+	Limits   map[string]status.Limit  `json:"limits"`   // see status.Status.Limits; nil from older releases
 }
 
 // Describe returns the description of this host.
@@ -35,6 +36,7 @@ func Describe(s *status.Status) Description {
 	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets, MTU: s.RouteMTU, Settings: s.Settings.Common}
 	p.Loss = listLoss(s)
 	p.Refuses = s.RefusedAddrs
+	p.Limits = s.Limits
 	p.DryRuns = make(map[string]status.DryRun)
 	for name, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)

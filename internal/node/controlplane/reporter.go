@@ -41,8 +41,9 @@ type reporter struct {
 	standby         *takeover.Standby
 	deadlines       *userfunc.Deadlines
 
-	fillingTables fillingTables
-	synLimit      synLimitLog
+	fillingTables    fillingTables
+	synLimit         synLimitLog
+	refusingServices ratelimit.RepeatFilter
 }
 
 func newReporter(c *components) reporter {

@@ -41,6 +41,8 @@ type loopState struct {
 	refreshed time.Time
 	// noTakeover says why this host begins no takeover. Its reports say only whether it does.
 	noTakeover status.NoTakeover
+	// limits has the last poll of each TCP service's queue and connection slots, by name.
+	limits map[string]limitRecord
 }
 
 // A revision is a specification, with what a router must remember of its earlier ones. The next router gets only

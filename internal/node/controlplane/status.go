@@ -61,6 +61,7 @@ func (r *Run) briefStatus(st *loopState) status.Status {
 			PeersAreDirect:   !service.BalancePeers,
 			Conns:            r.served(service.Name),
 			MaxConnections:   service.MaxConnections,
+			RefusedByQueue:   r.engine.Control().Load.Service(service.Name).RefusedByQueue,
 			Work:             r.notifier.Work(service.Name),
 			OnlyServedHere:   st.OnlyServedHere[service.Name],
 			LonePort:         st.LonePorts[service.Name],
@@ -114,6 +115,12 @@ func (r *Run) Status() status.Status {
 	s.NoTakeover = st.noTakeover
 	s.PrivilegeWarning = st.privilegeLoss.Warning
 	s.LastBehind = r.lag.Last()
+	s.Limits = make(map[string]status.Limit)
+	for name, record := range r.pollLimits(st, time.Now()) { // The loop's last poll may have missed the latest refusals.
+		if _, isConfigured := s.Services[name]; isConfigured {
+			s.Limits[name] = record.Limit
+		}
+	}
 	if !r.firstSpec.NoTakeover {
 		s.ProxyWarning = r.standby.WhyUnable(&st.own.Config)
 	}
