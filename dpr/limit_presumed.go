@@ -10,7 +10,7 @@ import (
 )
 
 // With a Steering, the engine must intercept the handshake of this host's own client to check its ACK against the limit.
-// That costs a quarter of the new connections a second. So while the server is far from its limit, the engine presumes that
+// That costs up to a quarter of the new connections a second. So while the server is far from its limit, the engine presumes that
 // a handshake will complete: it counts as a connection from its SYN on, and its ACK needs no check.
 //
 // Example: A and B dial a host that has 990 of 1,000 slots free.
@@ -21,7 +21,9 @@ import (
 //
 // The limit stays exact, since a presumed slot never lapses while the ACK could pass unseen.
 //
-// Limit: if no lookup can see the server, a forged SYN keeps a presumed slot until its flow times out.
+// Limit: if no lookup can see the server, a forged SYN keeps a presumed slot until its flow times out. And the next router
+// inherits only intercepted handshakes. So it misses one that began in this router's last second, and whose ACK is delayed
+// beyond the restart.
 
 // presumeConnection makes the slot that a SYN has taken a presumed one, and reports whether there was room for that.
 func (c *callState) presumeConnection(j *job) bool {
