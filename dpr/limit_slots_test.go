@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/slots"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/lb"
 )
 
 // This file goes through the events of package slots, for the flows of an engine without an Offload.
@@ -284,5 +285,19 @@ func TestInvitationReservesOneSlotForARoundTrip(t *testing.T) {
 			require.Equal(t, dpr.ToStack, x.only(x.takeDeferred()).Verdict)
 			require.Equal(t, control.SlotUsage{HalfOpen: 2}, x.slotUsage())
 		})
+	})
+}
+
+func TestEndOfADrainWakesTheQueue(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		c := newBurst(h, 2, control.Constraints{})
+		c.setFlags(map[string]lb.Flags{"h3": lb.Draining})
+		c.room["h3"] = 1
+		c.dialEach(1)
+		c.run(10 * time.Millisecond)
+		require.Empty(t, c.served)
+		c.setFlags(nil)
+		c.run(2 * time.Millisecond)
+		require.Equal(t, []string{"0 at h3"}, c.served)
 	})
 }
