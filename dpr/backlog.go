@@ -13,6 +13,8 @@ type backlog struct {
 	stack, tunnel atomic.Pointer[watermark.Mark]
 }
 
+func (b *backlog) hasRouter() bool { return b.stack.Load() != nil }
+
 // readUpTo returns the moment up to which all devices have been read.
 func (b *backlog) readUpTo(now time.Duration) time.Duration {
 	return min(b.stack.Load().UpTo(now), b.tunnel.Load().UpTo(now))
@@ -28,7 +30,7 @@ func (b *backlog) expiryTime(now time.Duration) time.Duration {
 
 // isFarBehind reports whether packets may have waited for so long that expiryTime stands still.
 func (b *backlog) isFarBehind(t *timebase) bool {
-	if hasRouter := b.stack.Load() != nil; !hasRouter {
+	if !b.hasRouter() {
 		return false
 	}
 	now := t.clock(time.Now())

@@ -39,7 +39,7 @@ func (s *serviceState) countReserved(now time.Duration) (n int, firstEnd time.Du
 }
 
 // awaitSlot reports whether a service has a free slot that is not reserved. If not, it arranges to notify the waiting entry
-// hosts when a slot is released. It also returns when a slot may lapse or a reservation ends, or 0.
+// hosts when a slot is released. It also returns when a slot may lapse, or a reservation or a pause ends, or 0.
 func (b *batch) awaitSlot(index uint16) (isFree bool, retryAt time.Duration) {
 	limit := b.view.balancerOf(index).MaxConnections
 	if limit == 0 { // also if the service is gone
@@ -48,7 +48,8 @@ func (b *batch) awaitSlot(index uint16) (isFree bool, retryAt time.Duration) {
 	s := b.view.states[index]
 	reserved, firstEnd := s.countReserved(b.now)
 	isFree, lapseAt := s.slotPool().Await(limit, reserved, b.askers.Hurry, b.now)
-	return isFree, earlier(lapseAt, firstEnd)
+	pausedUntil := s.count.Pacer.PausedUntil(s.slotPool().Usage(b.now), limit, b.now)
+	return isFree && pausedUntil == 0, earlier(earlier(lapseAt, firstEnd), pausedUntil)
 }
 
 // inviteAskers invites those whose turn has come. The invitations of peers go into the ready queue.

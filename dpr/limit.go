@@ -97,7 +97,11 @@ func (c *callState) takePlace(j *job) bool {
 	if !c.view.foreign[j.key.Addr] {
 		reserved, _ = j.service.countReserved(c.now)
 	}
-	j.hold, j.hasSlot = j.service.slotPool().Take(c.balancer.MaxConnections, reserved, c.now)
+	pool := j.service.slotPool()
+	limit := c.balancer.MaxConnections
+	if !c.backlog.hasRouter() || j.service.count.Pacer.Admit(pool.Usage(c.now), limit, c.now) {
+		j.hold, j.hasSlot = pool.Take(limit, reserved, c.now)
+	}
 	if !j.hasSlot {
 		c.noteAsker(j)
 	}

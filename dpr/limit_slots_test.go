@@ -301,3 +301,20 @@ func TestEndOfADrainWakesTheQueue(t *testing.T) {
 		require.Equal(t, []string{"0 at h3"}, c.served)
 	})
 }
+
+func TestRouterAdmitsNoBatchOfOverbookedSYNsBeforeItReadsTheirACKs(t *testing.T) {
+	eachLimitedHost(t, 2, func(t *testing.T, plan func(int) *connection) {
+		plan(0).halfOpen()
+		x := plan(1).halfOpen().natFixture
+		x.PretendRouter()
+		x.now = x.now.Add(2 * slots.Tick) // Eight more SYNs fit.
+		plan(2).halfOpen()
+		plan(3).halfOpen()
+		plan(4).requireFull()
+		x.now = x.now.Add(4 * time.Millisecond)
+		require.Empty(t, x.takeDeferred())
+		x.now = x.now.Add(time.Millisecond)
+		require.Len(t, x.takeDeferred(), 1)
+		plan(4).halfOpen()
+	})
+}
