@@ -19,7 +19,7 @@ type Route struct {
 	price.Path
 
 	noRelay   bool          // replies cannot return through this host
-	allowance time.Duration // the round-trip time that the engine's deadlines allow; coarse unless the peer is far
+	allowance time.Duration // the round-trip time that the engine's deadlines allow; for a near peer, the most that is near
 }
 
 // measureRoutes returns the routes to the peers, by ID.
@@ -50,7 +50,7 @@ func (w *Wiring) measureRoutes() map[string]Route {
 			Mode:      mode,
 			Path:      price.Path{RoundTrip: distance.RoundTrip.Truncate(time.Millisecond), IsFar: distance.IsFar, RepliesReturn: mode == dpr.TunnelAndBack},
 			noRelay:   noRelay,
-			allowance: distance.Allowance().Truncate(time.Millisecond),
+			allowance: max(distance.Allowance().Truncate(time.Millisecond), price.FarRoundTrip),
 		}
 	}
 	return routes
