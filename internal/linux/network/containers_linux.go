@@ -25,13 +25,13 @@ import (
 // anybody may read /proc/PID/net. A container whose processes the router cannot see, as from another container, is Unseen.
 
 // findInContainers returns whether the servers still have some connections, given the tuples that these servers see.
-func findInContainers(keys []dpr.FlowKey) []expiry.Presence {
+func findInContainers(procDir string, keys []dpr.FlowKey) []expiry.Presence {
 	wanted := map[netip.Addr]bool{}
 	for _, key := range keys {
 		wanted[key.Frontend.Addr()] = true
 	}
 	var containers []*container
-	for _, dir := range listNamespaces() {
+	for _, dir := range listNamespaces(procDir) {
 		c := &container{dir: dir, sockets: map[socketID]expiry.Presence{}, listens: map[uint16]bool{}}
 		if c.readAddrs() != nil || !slices.ContainsFunc(c.addrs, func(a netip.Addr) bool { return wanted[a] }) {
 			continue
@@ -61,15 +61,15 @@ func surer(a, b expiry.Presence) expiry.Presence {
 }
 
 // listNamespaces returns a folder /proc/PID/net for each network namespace that has a visible process.
-func listNamespaces() (dirs []string) {
-	processes, _ := os.ReadDir("/proc") // What it misses is Unseen.
+func listNamespaces(procDir string) (dirs []string) {
+	processes, _ := os.ReadDir(procDir) // What it misses is Unseen.
 	seen := map[uint64]bool{}
 	for _, process := range processes {
 		if _, err := strconv.Atoi(process.Name()); err != nil {
 			continue
 		}
 		// The link ns/net is only for the process's owner. But the files of each namespace have inodes of their own.
-		dir := filepath.Join("/proc", process.Name(), "net")
+		dir := filepath.Join(procDir, process.Name(), "net")
 		var stat syscall.Stat_t
 		if syscall.Stat(filepath.Join(dir, "tcp"), &stat) == nil && !seen[stat.Ino] {
 			seen[stat.Ino] = true

@@ -4,7 +4,10 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"os/exec"
+	"path/filepath"
+	"sync"
 	"testing"
 	"time"
 
@@ -140,6 +143,34 @@ func TestForgottenConnectionIsMissing(t *testing.T) {
 	next.AddNATPorts(first.NATPorts())
 	require.Equal(t, missing, findingFor(t, next, key))
 	require.Zero(t, findingFor(t, next, unusedAt(netip.MustParseAddrPort("192.0.2.1:81"))), "at another port")
+}
+
+// A listing takes seconds if a container has very many sockets, and clients wait for the lookups that peers ask for.
+func TestListingOfContainersHoldsUpNoLookup(t *testing.T) {
+	l := lab.NewForUntimedTest(t, lab.NFTables)
+	client := addBareHost(t, l, "client", "192.0.2.9/24")
+	h := addBareHost(t, l, "a", "192.0.2.1/24")
+	container, err := l.AddContainer(h.Host, "container", lab.PublishedPort{Network: "tcp", Port: 80, To: 8080})
+	require.NoError(t, err)
+	keys := []dpr.FlowKey{client.connect(t, "192.0.2.1:80", (&bareHost{container}).listenOn(t, "", ":8080"))}
+	sockets := h.open(t, "192.0.2.1").Sockets
+	sockets.procDir = t.TempDir()
+	dir := filepath.Join(sockets.procDir, "1", "net")
+	require.NoError(t, os.MkdirAll(dir, 0o700))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "tcp"), nil, 0o600))
+	require.NoError(t, unix.Mkfifo(filepath.Join(dir, "fib_trie"), 0o600))
+
+	var finding sync.WaitGroup
+	defer finding.Wait()
+	finding.Go(func() { _, _ = sockets.Find(keys, true) })
+	slowFile, err := os.OpenFile(filepath.Join(dir, "fib_trie"), os.O_WRONLY, 0) // It returns when the listing has begun.
+	require.NoError(t, err)
+	defer slowFile.Close()
+	giveUp := time.AfterFunc(20*time.Second, func() { slowFile.Close() })
+	states, err := sockets.SocketStates(keys)
+	require.True(t, giveUp.Stop(), "the lookup has waited for the listing")
+	require.NoError(t, err)
+	require.Equal(t, []control.SocketState{control.SocketOpen}, states)
 }
 
 func FuzzProcNet(f *testing.F) {
