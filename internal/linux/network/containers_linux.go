@@ -26,17 +26,19 @@ import (
 
 // findInContainers returns whether the servers still have some connections, given the tuples that these servers see.
 func findInContainers(procDir string, keys []dpr.FlowKey) []expiry.Presence {
-	wanted := map[netip.Addr]bool{}
+	servers := map[netip.Addr]bool{}
+	wanted := map[socketID]bool{}
 	for _, key := range keys {
-		wanted[key.Frontend.Addr()] = true
+		servers[key.Frontend.Addr()] = true
+		wanted[socketIDOf(key)] = true
 	}
 	var containers []*container
 	for _, dir := range listNamespaces(procDir) {
-		c := &container{dir: dir, sockets: map[socketID]expiry.Presence{}, listens: map[uint16]bool{}}
-		if c.readAddrs() != nil || !slices.ContainsFunc(c.addrs, func(a netip.Addr) bool { return wanted[a] }) {
+		c := newContainer(dir)
+		if c.readAddrs() != nil || !slices.ContainsFunc(c.addrs, func(a netip.Addr) bool { return servers[a] }) {
 			continue
 		}
-		if c.readSockets() != nil {
+		if c.readSockets(wanted) != nil {
 			return make([]expiry.Presence, len(keys)) // Another container with its address must not answer in its place.
 		}
 		containers = append(containers, c)
@@ -89,14 +91,22 @@ type container struct {
 	listens    map[uint16]bool // by port
 }
 
+func newContainer(dir string) *container {
+	return &container{dir: dir, sockets: map[socketID]expiry.Presence{}, listens: map[uint16]bool{}}
+}
+
 // A socketID lacks the server's port, since a rule in the container may lead to a proxy at another one.
 type socketID struct {
 	server netip.Addr
 	client netip.AddrPort
 }
 
+func socketIDOf(key dpr.FlowKey) socketID {
+	return socketID{server: key.Frontend.Addr(), client: key.Client}
+}
+
 func (c *container) find(key dpr.FlowKey) expiry.Presence {
-	if found, exists := c.sockets[socketID{server: key.Frontend.Addr(), client: key.Client}]; exists {
+	if found, exists := c.sockets[socketIDOf(key)]; exists {
 		return found
 	}
 	if c.listens[key.Frontend.Port()] && !c.mayForward && slices.Contains(c.addrs, key.Frontend.Addr()) {
@@ -126,15 +136,16 @@ func (c *container) readAddrs() error {
 	return nil
 }
 
-func (c *container) readSockets() error {
+// readSockets keeps only the listeners and the wanted sockets, since a container may have a million others.
+func (c *container) readSockets(wanted map[socketID]bool) error {
 	// The file tcp6 is missing without IPv6. If it is because the process has ended, tcp is missing, too.
-	if err := c.readSocketFile("tcp6"); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := c.readSocketFile("tcp6", wanted); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	return c.readSocketFile("tcp")
+	return c.readSocketFile("tcp", wanted)
 }
 
-func (c *container) readSocketFile(name string) error {
+func (c *container) readSocketFile(name string, wanted map[socketID]bool) error {
 	file, err := os.Open(filepath.Join(c.dir, name))
 	if err != nil {
 		return err
@@ -143,12 +154,11 @@ func (c *container) readSocketFile(name string) error {
 	lines := bufio.NewScanner(file)
 	for lines.Scan() {
 		key, state, ok := parseSocketLine(lines.Text())
-		switch {
+		switch id := socketIDOf(key); {
 		case !ok: // the heading
 		case state == sockdiag.Listen:
 			c.listens[key.Frontend.Port()] = true
-		default:
-			id := socketID{server: key.Frontend.Addr(), client: key.Client}
+		case wanted[id]:
 			c.sockets[id] = surer(c.sockets[id], findingOf(state).Presence)
 		}
 	}

@@ -173,6 +173,17 @@ func TestListingOfContainersHoldsUpNoLookup(t *testing.T) {
 	require.Equal(t, []control.SocketState{control.SocketOpen}, states)
 }
 
+// A busy container has hundreds of thousands of sockets in TIME-WAIT.
+func TestOnlyWantedSocketsOfAContainerAreKept(t *testing.T) {
+	const wantedLine = "0: 020011AC:0050 167100CB:9C40 04\n"
+	key, _, _ := parseSocketLine(wantedLine)
+	c := newContainer(t.TempDir())
+	require.NoError(t, os.WriteFile(filepath.Join(c.dir, "tcp"), []byte(wantedLine+"1: 020011AC:0050 167100CB:9C41 06\n"), 0o600))
+	require.NoError(t, c.readSockets(map[socketID]bool{socketIDOf(key): true}))
+	require.Equal(t, expiry.Closed, c.find(key))
+	require.Len(t, c.sockets, 1)
+}
+
 func FuzzProcNet(f *testing.F) {
 	f.Add("   0: 020011AC:0050 167100CB:9C40 04 00000000:00000000\n")
 	f.Add("fd000017000000000000000000000002 02 40 00 80     eth0\n")
