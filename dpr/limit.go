@@ -157,7 +157,8 @@ func (c *callState) admitSegment(j *job, entry *flowtable.Entry) bool {
 	if !c.completesHandshake(j, entry) {
 		// The ACK is most likely forged, or belongs to an earlier connection. But the server may take it for an earlier SYN
 		// cookie's, or it acknowledges the data of Fast Open. The connection then counts as soon as the server shows it.
-		return !table.IsFull(limit)
+		// An open flow is never held up, since its SYN may have been a stray one in a connection that goes on.
+		return conntrack.IsConnected(conntrack.StateOf(entry)) || !table.IsFull(limit)
 	}
 	if table.AdmitConnection(limit) {
 		conntrack.SetHold(entry, table, slots.Connection)

@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/dpr/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/expiry"
 	"github.com/carom-dpr/carom/internal/flow/slots"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/lb"
@@ -120,6 +121,32 @@ func TestConnectionRegainsItsSlotAfterAForgedReset(t *testing.T) {
 				plan(1).open()
 				show(c)
 				require.Equal(t, control.SlotUsage{Connections: 2}, c.slotUsage())
+			})
+		})
+	}
+}
+
+// The server ignores the SYN, or answers it with a challenge ACK, so no handshake follows.
+func TestStraySYNStallsNoConnectionThatHoldsNoSlot(t *testing.T) {
+	for name, free := range map[string]func(c *connection){
+		"after the server's FIN": func(c *connection) { c.server(finAck, 0) },
+		"after a forged reset":   func(c *connection) { c.request(dprtest.Options{Flags: rst, Seq: c.seq + 1}) },
+		"after a lookup": func(c *connection) {
+			c.wait(5 * time.Second)
+			c.setPresence(expiry.Closed)
+			c.waitBehind(time.Second)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachLimitedHost(t, 1, func(t *testing.T, plan func(int) *connection) {
+				c := plan(0).open()
+				c.exchange()
+				free(c)
+				require.Zero(t, c.heldSlots())
+				c.request(dprtest.Options{Flags: syn, Seq: 77})
+				c.now = c.now.Add(slots.Lifetime * slots.Tick)
+				plan(2000).open()
+				c.client(ack, 10)
 			})
 		})
 	}
