@@ -147,6 +147,7 @@ func (c *callState) admitSegment(j *job, entry *flowtable.Entry) bool {
 	}
 	table := &j.service.count.Slots
 	if !c.balancer.isLimited() || conntrack.HoldOf(entry).IsPresumed() {
+		endReview(c.store, j, entry)
 		conntrack.SetHold(entry, table, table.AddConnection())
 		return true
 	}

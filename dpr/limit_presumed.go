@@ -44,9 +44,7 @@ func (c *queryControl) reviewPresumed(shard *flowtable.Shard, entry *flowtable.E
 	j := &job{key: &key, hash: new(c.table.Hash(&key)), shard: shard}
 	switch {
 	case socket == control.SocketOpen:
-		if entry.HasFlags(conntrack.FlagRelayed) && isClaimed(entry) {
-			c.store.endInterception(nil, j, &assignment{entry: entry})
-		}
+		endReview(c.store, j, entry)
 	case !isClaimed(entry):
 		conntrack.DistrustSeq(entry)
 		c.store.intercept(j)
@@ -59,4 +57,12 @@ func (c *queryControl) reviewPresumed(shard *flowtable.Shard, entry *flowtable.E
 		conntrack.SetHold(entry, table, table.Doubt(hold, now))
 	}
 	return false
+}
+
+// endReview ends the interception that reviewPresumed may have begun, once the connection has shown itself. The
+// redispatcher would not: the client may be far beyond its SYN by then.
+func endReview(store flowStore, j *job, entry *flowtable.Entry) {
+	if conntrack.HoldOf(entry).IsPresumed() && entry.HasFlags(conntrack.FlagRelayed) && isClaimed(entry) {
+		store.endInterception(nil, j, &assignment{entry: entry})
+	}
 }

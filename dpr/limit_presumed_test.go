@@ -162,3 +162,18 @@ func TestACKBetweenLookupAndClaimKeepsItsSlot(t *testing.T) {
 		require.False(t, c.isClaimed())
 	})
 }
+
+// No lookup sees the server, so the engine intercepts what it takes for a slow handshake.
+func TestInterceptionEndsInTheMiddleOfAnUpload(t *testing.T) {
+	eachRoomyHost(t, func(t *testing.T, x *natFixture, plan func(int) *connection) {
+		c := plan(0)
+		c.sendSYN()
+		c.setSocket(control.SocketUnknown)
+		x.wait(2 * time.Second)
+		require.True(t, c.isClaimed())
+		c.seq += 1 << 20
+		c.client(ack, 100)
+		require.False(t, c.isClaimed(), "the connection would depend on the router")
+		require.Equal(t, control.SlotUsage{Connections: 1}, x.slotUsage())
+	})
+}
