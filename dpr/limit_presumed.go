@@ -22,8 +22,8 @@ import (
 // The limit stays exact, since a presumed slot never lapses while the ACK could pass unseen.
 //
 // Limit: if no lookup can see the server, a forged SYN keeps a presumed slot until its flow times out. And the next router
-// inherits only intercepted handshakes. So it misses one that began in this router's last second, and whose ACK is delayed
-// beyond the restart.
+// inherits no untranslated handshake, be it presumed or intercepted. So an ACK that is delayed beyond a restart is not
+// checked, and its connection counts only from the next scan of the sockets.
 
 // presumeConnection makes the slot that a SYN has taken a presumed one, and reports whether there was room for that.
 func (c *callState) presumeConnection(j *job) bool {
