@@ -2,7 +2,6 @@ package memnet
 
 import (
 	"bytes"
-	"flag"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -11,7 +10,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"pgregory.net/rapid"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -19,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/seeded"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -31,7 +30,7 @@ import (
 // several runs to fail again.
 func TestSurvival(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	setDefaultChecks(t)
+	seeded.Rapid(t, skip.Size(1, 5)) // Each sequence takes about a second of processor time.
 	rapid.Check(t, func(rt *rapid.T) {
 		hosts := rapid.IntRange(2, 5).Draw(rt, "hosts")
 		events := rapid.SliceOfN(rapid.Custom(func(rt *rapid.T) event {
@@ -48,24 +47,6 @@ func TestSurvival(t *testing.T) {
 			rt.Fatalf("%d hosts, %v:\n%s\n%s", hosts, events, strings.Join(faults, "\n"), log)
 		}
 	})
-}
-
-// defaultChecks is the number of sequences unless the command line sets it. They are always the same; random ones
-// are for bug hunting. Each takes about a second of processor time.
-var defaultChecks = skip.Size(1, 5)
-
-func setDefaultChecks(t *testing.T) {
-	given := false
-	flag.Visit(func(f *flag.Flag) { given = given || f.Name == "rapid.checks" || f.Name == "rapid.seed" })
-	if given {
-		return
-	}
-	for name, value := range map[string]string{"rapid.checks": fmt.Sprint(defaultChecks), "rapid.seed": "1"} {
-		setting := flag.Lookup(name).Value
-		was := setting.String()
-		require.NoError(t, setting.Set(value))
-		t.Cleanup(func() { _ = setting.Set(was) })
-	}
 }
 
 // A faultKind is a type of fault.
