@@ -1,0 +1,129 @@
+package dpr_test
+
+import (
+	"testing"
+	"testing/cryptotest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"pgregory.net/rapid"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/bubble"
+	"github.com/carom-dpr/carom/internal/lab/seeded"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+)
+
+// The model of connection slots plays histories to three hosts with MaxConnections. It is always the same histories, unless
+// the command line asks for others:
+//
+//	go test ./dpr -run TestSlotModel -rapid.checks=10000
+
+func TestSlotModel(t *testing.T) {
+	var seen slotCoverage
+	checkSeeded(t, skip.Size(30, 150), func(t *rapid.T) {
+		setup := rapid.Custom(drawLossySetup).Draw(t, "setup")
+		events := rapid.Custom(drawEvents).Draw(t, "events")
+		rapid.SyncTest(t, func(t *rapid.T) { playSlotHistory(t, setup, events, &seen) })
+	})
+	t.Logf("%+v", seen)
+	require.NotZero(t, seen.redirected)
+	require.NotZero(t, seen.queued)
+	require.NotZero(t, seen.full)
+	require.NotZero(t, seen.refused)
+	require.NotZero(t, seen.lateACKs)
+}
+
+// These are shrunk histories that have each shown a fault.
+func TestSlotHistories(t *testing.T) {
+	for name, events := range map[string][]slotEvent{
+		"a restarted server does not get the whole queue": {
+			{Action: dials, Host: 2, Count: 4, Chosen: 2, Millis: 6000},
+			{Action: serverRestarts, Host: 1, Millis: 2000, Resets: true},
+		},
+		"retransmitted SYNs renew no slot": {
+			{AfterMillis: 1, Action: dials, Host: 2, Count: 4, Chosen: 1, Millis: 300, DeafMillis: forever},
+		},
+		"a half-closed connection counts after a router's restart": {
+			{Action: dials, Host: 1, Count: 1, Chosen: 1, Millis: 15000},
+			{AfterMillis: 100, Action: halfCloses},
+			{AfterMillis: 100, Action: routerRestarts, Host: 1},
+			{AfterMillis: 100, Action: dials, Host: 1, Count: 1, Chosen: 1, Millis: 300},
+		},
+		"the end of a drain wakes the queue": {
+			{Action: drains, Host: 1},
+			{Action: dials, Host: 2, Count: 3, Millis: 300},
+			{AfterMillis: 100, Action: drains, Host: 1},
+		},
+	} {
+		bubble.Run(t, name, func(t *testing.T) {
+			playSlotHistory(t, slotSetup{Limits: [...]int{1, 1, 1}, Mode: dpr.L2}, events, new(slotCoverage))
+		})
+	}
+}
+
+func playSlotHistory(t modelT, setup slotSetup, events []slotEvent, seen *slotCoverage) {
+	w := newSlotWorld(t, setup, seen)
+	defer w.close()
+	for _, e := range events {
+		w.play(e)
+	}
+	w.settle()
+	w.checkEnd()
+}
+
+// Each host has more clients than the cluster has slots, and each client dials again when it has been served.
+//
+// Limit: the shares are fair only if connections last many round trips. A reservation does not keep other peers from its
+// slot, and a near peer's queue goes on sending until it is refused.
+func TestSlotModelWithCrowd(t *testing.T) {
+	var seen slotCoverage
+	checkSeeded(t, skip.Size(5, 25), func(t *rapid.T) {
+		setup := rapid.Custom(drawSetup).Draw(t, "setup")
+		draining := rapid.SliceOfNDistinct(anyHost, 0, numSlotHosts-1, rapid.ID).Draw(t, "draining")
+		dial := slotEvent{Millis: rapid.SampledFrom([]int{300, 500}).Draw(t, "work"), IPv6: rapid.Bool().Draw(t, "IPv6")}
+		rapid.SyncTest(t, func(t *rapid.T) { playCrowd(t, setup, draining, dial, &seen) })
+	})
+	require.NotZero(t, seen.redirected)
+	require.NotZero(t, seen.queued)
+}
+
+func playCrowd(t modelT, setup slotSetup, draining []int, dial slotEvent, seen *slotCoverage) {
+	const clientsPerHost, enough = 16, 150
+	w := newSlotWorld(t, setup, seen)
+	defer w.close()
+	for _, index := range draining {
+		w.toggleDrain(w.hosts[index])
+	}
+	var served [numSlotHosts]int
+	total := 0
+	var dialAgain func(entry int)
+	dialAgain = func(entry int) {
+		dial.Host = entry
+		dial.Chosen = len(w.clients) % numSlotHosts
+		c := w.dial(dial, nil)
+		c.work = c.work/2 + millis(w.chance.IntN(dial.Millis))
+		c.onEnd = func() {
+			if c.state == clientServed {
+				served[entry]++
+			}
+			total++
+			dialAgain(entry)
+		}
+	}
+	for i := range clientsPerHost * numSlotHosts {
+		dialAgain(i % numSlotHosts)
+	}
+	for total < enough {
+		w.run(10 * time.Millisecond)
+	}
+	w.checkShares(served)
+}
+
+func checkSeeded(t *testing.T, checks int, property func(*rapid.T)) {
+	seeded.Rapid(t, checks)
+	rapid.Check(t, func(rt *rapid.T) {
+		cryptotest.SetGlobalRandom(t, 1) // for the secrets of the flow tables
+		property(rt)
+	})
+}
