@@ -36,6 +36,7 @@ func TestLimit(t *testing.T) {
 			{"full server", fullServer}, {"overdue handshake", overdueHandshake}, {"invitation", invitation}, {"above the SYN rate", aboveSYNRate},
 			{"refusal without a router", refusalWithoutRouter},
 			{"closed behind data", closedBehindData}, {"missing connection", missingConnection}, {"stale count of freed slots", staleCountOfFreed},
+			{"refusal on reused ports", refusalOnReusedPorts}, {"same verdicts as the engine", sameVerdictsAsEngine},
 		} {
 			t.Run(family+"/"+part.name, func(t *testing.T) {
 				requireFamily(t, i)
@@ -93,6 +94,16 @@ func overdueHandshake(t *testing.T, k *runner, s testAddrs) {
 	k.check(t, k.progs.objects.Ingress, []packetCase{{"beside a stalled client", dprtest.TCP(withPort(s.client, 40002), slow.frontend, syn), "redirect", nil}})
 	k.deliver(t, ack)
 	require.False(t, places{k.progs.nat, k.progs.nat.loadIndex("web")}.Take(), "the slow client has the place now")
+}
+
+func refusalOnReusedPorts(t *testing.T, k *runner, s testAddrs) {
+	c := k.connection(t, s.client, s.peer[dpr.L2]).handshake()
+	c.reply(rstFlag | ackFlag)
+	c.clientSeq += 1 << 25
+	c.request(synFlag)
+	k.requireRoom(t, s, false, "the SYN")
+	k.run(t, k.progs.objects.Egress, dprtest.TCP(c.local, c.remote, dprtest.Options{Flags: rstFlag | ackFlag, Ack: c.clientSeq}))
+	k.requireRoom(t, s, true, "its refusal")
 }
 
 // refusalWith returns a refusal with a further mark.

@@ -275,6 +275,11 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 		clear = 0;
 		new_bytes = skb->len - ETH_HLEN - p->l4_off - sizeof(struct udphdr);
 	} else if (p->tcp.rst) {
+		/* The server refuses a SYN on the ports of a closed connection. That connection's entry stays. */
+		if (p->tcp.ack && is_closed(flags) && e->opening_at) {
+			nat_abort_handshake(sum, e);
+			return NAT_KEEP;
+		}
 		/* A reset that has none of the server's numbers answers a forged or stray segment. */
 		if (replied && !is_recent_server_seq(e, flags, bpf_ntohl(p->tcp.seq)))
 			return NAT_KEEP;
