@@ -55,6 +55,16 @@ func TestSlotHistories(t *testing.T) {
 			{Action: dials, Host: 2, Count: 3, Millis: 300},
 			{AfterMillis: 100, Action: drains, Host: 1},
 		},
+		"a redispatch does not slow the queue down": {
+			{Action: limitChanges, Host: 0, Count: 4},
+			{Action: limitChanges, Host: 2, Count: 4},
+			{Action: dials, Count: 1, Chosen: 1, Millis: 6000, Stack: 2, LinkMillis: 1, IPv6: true, DeafMillis: 3500},
+			{Action: dials, Host: 1, Count: 5, Millis: 20, Stack: 1, LinkMillis: 5, IPv6: true, DeafMillis: 3500},
+			{AfterMillis: 1101, Action: serverRestarts, Host: 1, Millis: 50},
+			{Action: drains, Host: 2},
+			{AfterMillis: 3630, Action: drains, Host: 0},
+			{Action: dials, Host: 1, Count: 1, Chosen: 2, Millis: 15000},
+		},
 	} {
 		bubble.Run(t, name, func(t *testing.T) {
 			playSlotHistory(t, slotSetup{Limits: [...]int{1, 1, 1}, Mode: dpr.L2}, events, new(slotCoverage))

@@ -109,7 +109,10 @@ func (t *Table) Wait(hs *Slot, name Queue, why Cause, length *atomic.Int32, now 
 		q.endInvitation(conntrack.ThisHost)
 	}
 	if hs.HasWaited() {
-		q.noteReturn(why, now-hs.calledAt, now)
+		if why == HostFull && !hs.HasAbandoned() { // The wait for a silent host is no round trip.
+			q.round = min(max(now-hs.calledAt, minRound), maxRound)
+		}
+		q.noteReturn(why, now)
 	} else if first := q.firstAudible(now); first == nil || first == hs || first.isPassedOver { // A host may have room.
 		q.due = now
 	}
@@ -137,13 +140,10 @@ func (q *queue) insert(hs *Slot) {
 	hs.isInQueue = true
 }
 
-// noteReturn makes the next round smaller, since a SYN has returned after some time, and says when it is.
-func (q *queue) noteReturn(why Cause, took, now time.Duration) {
+// noteReturn makes the next round smaller, since a SYN has returned, and says when it is.
+func (q *queue) noteReturn(why Cause, now time.Duration) {
 	q.numAway = max(q.numAway-1, 0)
 	q.size /= 2
-	if why == HostFull {
-		q.round = min(max(took, minRound), maxRound)
-	}
 	switch {
 	case why == AllFull && !q.isInvited:
 		q.sleep()
