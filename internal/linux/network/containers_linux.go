@@ -24,7 +24,8 @@ import (
 // behind unread data. sock_diag would have to enter the container's network namespace, which needs CAP_SYS_ADMIN. But
 // anybody may read /proc/PID/net. A container whose processes the router cannot see, as from another container, is Unseen.
 
-// findInContainers returns whether the servers still have some connections, given the tuples that these servers see.
+// findInContainers returns whether the servers still have some connections, given the tuples that these servers see. A key
+// without a frontend fits any socket of its client, and is Missing if no visible container has one.
 func findInContainers(procDir string, keys []dpr.FlowKey) []expiry.Presence {
 	servers := map[netip.Addr]bool{}
 	wanted := map[socketID]bool{}
@@ -32,10 +33,12 @@ func findInContainers(procDir string, keys []dpr.FlowKey) []expiry.Presence {
 		servers[key.Frontend.Addr()] = true
 		wanted[socketIDOf(key)] = true
 	}
+	seeksAnyServer := servers[netip.Addr{}]
 	var containers []*container
 	for _, dir := range listNamespaces(procDir) {
 		c := newContainer(dir)
-		if c.readAddrs() != nil || !slices.ContainsFunc(c.addrs, func(a netip.Addr) bool { return servers[a] }) {
+		isServer := c.readAddrs() == nil && slices.ContainsFunc(c.addrs, func(a netip.Addr) bool { return servers[a] })
+		if !isServer && !seeksAnyServer {
 			continue
 		}
 		if c.readSockets(wanted) != nil {
@@ -45,6 +48,9 @@ func findInContainers(procDir string, keys []dpr.FlowKey) []expiry.Presence {
 	}
 	found := make([]expiry.Presence, len(keys))
 	for i, key := range keys {
+		if !key.Frontend.IsValid() {
+			found[i] = expiry.Missing
+		}
 		for _, c := range containers {
 			found[i] = surer(found[i], c.find(key))
 		}
@@ -97,7 +103,7 @@ func newContainer(dir string) *container {
 
 // A socketID lacks the server's port, since a rule in the container may lead to a proxy at another one.
 type socketID struct {
-	server netip.Addr
+	server netip.Addr // zero for any
 	client netip.AddrPort
 }
 
@@ -154,12 +160,16 @@ func (c *container) readSocketFile(name string, wanted map[socketID]bool) error 
 	lines := bufio.NewScanner(file)
 	for lines.Scan() {
 		key, state, ok := parseSocketLine(lines.Text())
-		switch id := socketIDOf(key); {
+		switch {
 		case !ok: // the heading
 		case state == sockdiag.Listen:
 			c.listens[key.Frontend.Port()] = true
-		case wanted[id]:
-			c.sockets[id] = surer(c.sockets[id], findingOf(state).Presence)
+		default:
+			for _, id := range []socketID{socketIDOf(key), {client: key.Client}} {
+				if wanted[id] {
+					c.sockets[id] = surer(c.sockets[id], findingOf(state).Presence)
+				}
+			}
 		}
 	}
 	return lines.Err()

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -133,16 +134,66 @@ func TestForgottenConnectionIsMissing(t *testing.T) {
 		add rule ip t nat tcp dport 80 redirect to 8080`)
 	key := client.connect(t, "192.0.2.1:80", h.listenOn(t, "", ":8080"))
 	first := h.open(t, "192.0.2.1").Sockets
+	first.procDir = t.TempDir() // No container can be seen.
 	require.Equal(t, expiry.Present, findingFor(t, first, key).Presence, "the control")
 	require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
 	missing := expiry.Finding{Socket: control.SocketUnknown, Presence: expiry.Missing}
 	require.Equal(t, missing, findingFor(t, first, key))
 
 	next := h.open(t, "192.0.2.1").Sockets
+	next.procDir = first.procDir
 	require.Zero(t, findingFor(t, next, key), "it may be blind there")
 	next.AddNATPorts(first.NATPorts())
 	require.Equal(t, missing, findingFor(t, next, key))
 	require.Zero(t, findingFor(t, next, unusedAt(netip.MustParseAddrPort("192.0.2.1:81"))), "at another port")
+}
+
+// An idle pool of connections outlives "conntrack -F", and must keep its slots.
+func TestForgottenConnectionIsSoughtInContainers(t *testing.T) {
+	l := lab.NewForUntimedTest(t, lab.NFTables, lab.IPv6)
+	client := addBareHost(t, l, "client", "192.0.2.9/24", "fd00::9/64")
+	h := addBareHost(t, l, "a", "192.0.2.1/24", "fd00::1/64")
+	container, err := l.AddContainer(h.Host, "container", lab.PublishedPort{Network: "tcp", Port: 80, To: 8080})
+	require.NoError(t, err)
+	process := exec.Command(skip.Without(t, "sleep"), "1000")
+	container.SpawnForTest(t, process)
+	ln := (&bareHost{container}).listenOn(t, "", ":8080")
+	sockets := h.open(t, "192.0.2.1").Sockets
+	sockets.procDir = t.TempDir() // The processes of other tests may end during a listing, which then fails.
+	require.NoError(t, os.Symlink(filepath.Join("/proc", strconv.Itoa(process.Process.Pid)), filepath.Join(sockets.procDir, "1")))
+	for _, addr := range h.Addrs() {
+		frontend := netip.AddrPortFrom(addr, 80)
+		idle := client.connectWatched(t, frontend, ln)
+		closed := client.connectWatched(t, frontend, ln)
+		vanished := client.connectWatched(t, frontend, ln)
+		require.Equal(t, control.SocketOpen, findingFor(t, sockets, idle.key).Socket, "the control")
+		require.NoError(t, closed.server.CloseWrite())
+		vanished.vanish(t)
+		require.NoError(t, h.Do(func() error { return netlink.ConntrackTableFlush(netlink.ConntrackTable) }))
+		require.Equal(t, expiry.Finding{Presence: expiry.Present}, findingFor(t, sockets, idle.key), "at %s", addr)
+		require.Equal(t, expiry.Closed, findingFor(t, sockets, closed.key).Presence, "at %s", addr)
+		require.Equal(t, expiry.Finding{Presence: expiry.Missing}, findingFor(t, sockets, vanished.key), "at %s", addr)
+	}
+}
+
+// Only a complete listing shows that no container has a connection.
+func TestForgottenConnectionIsUnseenWithoutAListing(t *testing.T) {
+	h := addBareHost(t, lab.NewForUntimedTest(t), "a", "192.0.2.1/24")
+	sockets := h.open(t, "192.0.2.1").Sockets
+	sockets.procDir = t.TempDir()
+	sockets.AddNATPorts([]uint16{80})
+	key := unusedAt(netip.MustParseAddrPort("192.0.2.1:80"))
+	require.Equal(t, expiry.Missing, findingFor(t, sockets, key).Presence, "the control, in which no container is seen")
+
+	sockets.containersRestUntil = time.Now().Add(time.Hour)
+	for _, followsNAT := range []bool{false, true} {
+		findings, err := sockets.Find([]dpr.FlowKey{key}, followsNAT)
+		require.NoError(t, err)
+		require.Zero(t, findings[0], "followsNAT: %t", followsNAT)
+	}
+
+	require.NoError(t, os.MkdirAll(filepath.Join(sockets.procDir, "1", "net", "tcp"), 0o700))
+	require.Zero(t, findingFor(t, sockets, key), "the listing fails")
 }
 
 // A listing takes seconds if a container has very many sockets, and clients wait for the lookups that peers ask for.

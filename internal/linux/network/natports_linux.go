@@ -18,7 +18,7 @@ func (t *Sockets) NATPorts() []uint16 {
 	return nil
 }
 
-// AddNATPorts takes an earlier router's NATPorts. A connection that is not found at these loses its slot, but keeps its flow.
+// AddNATPorts takes an earlier router's NATPorts. A connection at these that no container has loses its slot, but keeps its flow.
 func (t *Sockets) AddNATPorts(ports []uint16) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
