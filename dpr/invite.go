@@ -9,7 +9,8 @@ import (
 )
 
 // An invitation tells an entry host that a slot is free, so that queues need not poll. It reserves that slot for a round
-// trip, or this host's own clients and its nearest peers would get every slot.
+// trip, or this host's own clients and its nearest peers would get every slot. A reserved slot is idle, so reservations have a
+// budget; see slots.Reservations.Afford.
 //
 // Example: h2 has answered "full" to h1, which is 20 ms away, and then to h3. A connection on h2 closes. h2 invites h1. It
 // invites h3 when another slot is free, or after 22 ms if no peer's SYN has taken this one.
@@ -73,7 +74,9 @@ func (b *batch) invitePeer(a handshake.Asker) {
 		return
 	}
 	count := &b.view.states[a.Service].count
-	count.Reservations.Add(b.now+to.roundTrip+reservationSlack, count.CountRedirectedIn(), b.now)
+	if count.Reservations.Afford(to.roundTrip, b.view.balancerOf(a.Service).MaxConnections, b.now) {
+		count.Reservations.Add(b.now+to.roundTrip+reservationSlack, count.CountRedirectedIn(), b.now)
+	}
 	h := requestOf(TCP, FlowKey{Client: netip.AddrPortFrom(own, 0), Frontend: a.Frontend})
 	h.Version = 6
 	if own.Is4() {
