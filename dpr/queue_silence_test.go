@@ -16,7 +16,7 @@ func TestQueueSkipsASilentClientUntilItsNextSYN(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		c := newBurst(h, 1, control.Constraints{})
 		oldWindows := seconds(3, 6)
-		for i, pauses := range [][]time.Duration{oldWindows, nil, doublingPauses, doublingPauses} {
+		for i, pauses := range [][]time.Duration{oldWindows, nil, doublingPauses, doublingPauses, nil} {
 			c.pauses = pauses
 			c.dial(i)
 			c.run(time.Millisecond)
@@ -33,7 +33,59 @@ func TestQueueSkipsASilentClientUntilItsNextSYN(t *testing.T) {
 
 		c.sendSYN(1)
 		c.run(time.Millisecond)
-		require.Equal(t, "1 at h2", c.served[len(c.served)-1], "its SYN wakes the queue")
+		require.Equal(t, "1 at h2", c.served[3], "its SYN wakes the queue")
+	})
+}
+
+func TestLoneClientWhoseSYNIsLostGetsAFreeSlotAtOnce(t *testing.T) {
+	for name, lost := range map[string]struct {
+		pauses []time.Duration
+		freeAt time.Duration
+	}{
+		"the second": {seconds(3, 4), 1500 * time.Millisecond},
+		"the third":  {seconds(1, 6), 3700 * time.Millisecond},
+		"the fourth": {seconds(1, 2, 12), 8 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newBurst(handshake{newFixture(t, dpr.Config{}), client, vip}, 1, control.Constraints{})
+			c.pauses = lost.pauses
+			c.dial(0)
+			c.run(lost.freeAt)
+			c.free("h2", 1)
+			c.run(5 * time.Millisecond)
+			require.Equal(t, []string{"0 at h2"}, c.served)
+		})
+	}
+}
+
+func TestSilentClientsAreNotRefusedWhileSlotsAreFree(t *testing.T) {
+	// silence leaves three clients waiting, whose fourth SYNs were lost.
+	silence := func(h handshake) *burst {
+		c := newBurst(h, 1, control.Constraints{})
+		c.pauses = seconds(1, 2, 12)
+		c.dialEach(3)
+		c.run(8 * time.Second)
+		return c
+	}
+	t.Run("nobody else waits", func(t *testing.T) {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			c := silence(h)
+			c.free("h2", 1)
+			c.fromNetwork(tcpFrom(withPort(c.from, -1), rst, 1001, 0))
+			c.run(3 * time.Second)
+			require.Equal(t, []string{"0 at h1", "1 at h2"}, c.served)
+			require.Equal(t, []int{2}, c.refused)
+		})
+	})
+	t.Run("an audible client comes first", func(t *testing.T) {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			c := silence(h)
+			c.run(1500 * time.Millisecond)
+			c.dial(3)
+			c.free("h2", 2)
+			c.run(time.Second)
+			require.Equal(t, []string{"3 at h2", "0 at h2"}, c.served)
+		})
 	})
 }
 

@@ -269,13 +269,15 @@ func (t *Table) callRound(q *queue, now time.Duration) {
 	}
 
 	before := len(q.slots)
+	silentAge := q.minSilentAge(now)
 	isBlocked := false // The order is worth waiting for a slot that is in use.
 	q.slots = slices.DeleteFunc(q.slots, func(hs *Slot) (isCalled bool) {
 		isBlocked = isBlocked || q.numAway == max(q.size, 1) || hs.isTaken()
 		if isBlocked {
 			return false
 		}
-		isSkipped := hs.isPassedOver || hs.isSilent(now)
+		yields := hs.isSilent(now) && now-hs.arrived < silentAge
+		isSkipped := hs.isPassedOver || yields
 		if isSkipped && !hs.HasWaitedTooLong(now) {
 			return false
 		}

@@ -7,11 +7,15 @@ import (
 
 // A client that waits retransmits its SYN. One whose retransmission is overdue is silent: it has probably given up, and its
 // handshake would hold a connection slot for seconds. So its queue skips it, and new SYNs do not wait behind it. It keeps
-// its position, and its next SYN wakes the queue.
+// its position, and its next SYN wakes the queue. But its SYN may merely have been lost, so it gets a slot that no audible
+// client wants; minSilentAge says when.
 //
 // Windows and older Linux send a SYN after 0, 1, 3 and 7 s. macOS and Linux since 6.5 begin with several pauses of a second.
 // So no pause is more than a second longer than the wait before it. For example, a client that was heard after 0 and 1 s is
 // due after 3 s, and silent after 3.4 s.
+
+// lastChance is for how long before its refusal a silent SYN is called. A sleeping queue has several rounds in that time.
+const lastChance = 4 * retryInterval
 
 // isSilent reports whether the client's next SYN is overdue. The margins are for coarse timers, and for jitter.
 func (pr *Progress) isSilent(now time.Duration) bool {
@@ -37,6 +41,19 @@ func (q *queue) firstAudible(now time.Duration) *Slot {
 		}
 	}
 	return nil
+}
+
+// minSilentAge returns how long a silent SYN must have waited to be called in this round. One alone can waste only one slot.
+// A crowd could take all slots from the clients that come next, so it is called as late as possible.
+func (q *queue) minSilentAge(now time.Duration) time.Duration {
+	wantsSlot := func(hs *Slot) bool { return !hs.isPassedOver && !hs.isSilent(now) }
+	switch {
+	case slices.ContainsFunc(q.slots, wantsSlot):
+		return MaxWait
+	case len(q.slots) == 1:
+		return 0
+	}
+	return MaxWait - lastChance
 }
 
 // evictSilent forgets the SYN of one silent client, and reports whether it found one. Otherwise clients that have left
