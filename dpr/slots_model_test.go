@@ -50,6 +50,12 @@ func TestSlotHistories(t *testing.T) {
 			{AfterMillis: 100, Action: routerRestarts, Host: 1},
 			{AfterMillis: 100, Action: dials, Host: 1, Count: 1, Chosen: 1, Millis: 300},
 		},
+		"a reset frees the slot of a handshake on reused ports": {
+			{Action: dials, Host: 1, Count: 1, Millis: 15000},
+			{AfterMillis: 100, Action: reusesPort, Resets: true, Millis: 300},
+			{Action: givesUp},
+			{AfterMillis: 100, Action: dials, Host: 1, Count: 1, Millis: 300},
+		},
 		"the end of a drain wakes the queue": {
 			{Action: drains, Host: 1},
 			{Action: dials, Host: 2, Count: 3, Millis: 300},
