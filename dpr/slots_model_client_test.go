@@ -53,6 +53,7 @@ type slotClient struct {
 	// firstHeard and lastHeard say when the entry host's router has got a SYN.
 	firstHeard, lastHeard time.Duration
 	wasHeard              bool
+	isSYNLost             bool // the latest copy of its SYN has come to a host without a router
 	wasAdmitted           bool // a server has answered its SYN with a SYN-ACK or another ACK
 }
 

@@ -266,7 +266,9 @@ func (h *slotHost) noteArrival(s slotSegment) {
 		h.server.noteACK(s)
 		return
 	}
-	if c := h.byISN[s.seq]; c.entry == h && h.router != nil {
+	c := h.byISN[s.seq]
+	c.isSYNLost = h.router == nil
+	if c.entry == h && h.router != nil {
 		c.noteHeard()
 		h.choose(c.chosen)
 	}

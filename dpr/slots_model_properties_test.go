@@ -128,8 +128,9 @@ func (h *slotHost) hasJustFailed() bool {
 // waitsAudibly reports whether a client's entry host has its SYN, and its next one is not overdue. A SYN on reused
 // ports may be in no queue until its client retransmits it: it follows the earlier connection, or the earlier SYN is queued.
 // A client that has waited through a restart of the router may be skipped, too, since the length of its wait is unknown.
+// A SYN that a peer's restart has lost has left its queue, and only its client sends it again, as after any loss.
 func (c *slotClient) waitsAudibly() bool {
-	if !c.wasHeard || c.wasAdmitted || c.reusesPort || c.since < c.entry.routerSince {
+	if !c.wasHeard || c.isSYNLost || c.wasAdmitted || c.reusesPort || c.since < c.entry.routerSince {
 		return false
 	}
 	return c.now-c.lastHeard < 1250*time.Millisecond+(c.lastHeard-c.firstHeard)*9/8

@@ -56,6 +56,13 @@ func TestSlotHistories(t *testing.T) {
 			{Action: givesUp},
 			{AfterMillis: 100, Action: dials, Host: 1, Count: 1, Millis: 300},
 		},
+		"a SYN that a restart has lost waits in no queue": {
+			{Action: dials, Count: 3, Millis: 15000},
+			{AfterMillis: 3600, Action: dials, Host: 1, Count: 1, Millis: 15000, Chosen: 1, Stack: 2},
+			{AfterMillis: 4701, Action: drains},
+			{AfterMillis: 3110, Action: routerRestarts, Millis: 2000},
+			{Action: drains},
+		},
 		"the end of a drain wakes the queue": {
 			{Action: drains, Host: 1},
 			{Action: dials, Host: 2, Count: 3, Millis: 300},
