@@ -86,6 +86,7 @@ func (dp *Datapath) loadPrograms() (err error) {
 	dp.progs.noTCX = dp.cfg.noTCX
 	dp.flows = newOffload(dp.progs, dp.router, dp.cfg.Log)
 	dp.sweeper.table = dp.progs.nat
+	dp.sweeper.wake = dp.progs.nat.checks.wake
 	if err := dp.router.open(&dp.progs.objects); err != nil {
 		return err
 	}

@@ -41,8 +41,8 @@ const (
 	// Closed means that the server has closed its socket, or shut it down for writing. The slot is free for good, as after
 	// the FIN that is to come.
 	Closed
-	// Missing means that the socket is gone, or that connection tracking has forgotten a connection behind NAT. The slot is
-	// free. If the connection goes on after all, it counts again, even beyond the limit.
+	// Missing means that the socket is gone, or that connection tracking has forgotten a connection behind NAT which no
+	// visible container has. The slot is free. If the connection goes on after all, it counts again, even beyond the limit.
 	Missing
 )
 
