@@ -2,7 +2,9 @@ package bpf
 
 import (
 	"net"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -16,6 +18,18 @@ import (
 func (k *runner) checkHolders(t *testing.T, after uint32) {
 	places{k.progs.nat, k.progs.nat.loadIndex("web")}.CheckHolders()
 	require.NoError(t, k.sweeper.checkHolders(k.advanceClock(after)))
+}
+
+// checkUntilFreed repeats checkHolders, as the engine does, until a slot is freed. A check shows nothing while the listing
+// of containers rests, or if a process ends during it.
+func (k *runner) checkUntilFreed(t *testing.T, after uint32) {
+	t.Helper()
+	freed := &k.progs.nat.summary.Loads[k.progs.nat.loadIndex("web")].Pad.Freed
+	deadline := time.Now().Add(time.Minute)
+	for k.checkHolders(t, after); atomic.LoadInt32(freed) == 0; k.checkHolders(t, 0) {
+		require.True(t, time.Now().Before(deadline), "no slot is freed")
+		time.Sleep(10 * time.Millisecond)
+	}
 }
 
 // requireRoom requires whether the service web has a free slot, both for the engine and for a peer's SYN.
@@ -65,7 +79,7 @@ func missingConnection(t *testing.T, k *runner, s testAddrs) {
 	k.network.Sockets.AddNATPorts([]uint16{s.own.Port()})
 	k.checkHolders(t, 0)
 	k.requireRoom(t, s, false, "its socket may not exist yet")
-	k.checkHolders(t, 3)
+	k.checkUntilFreed(t, 3)
 	k.requireRoom(t, s, true, "it is missing")
 	require.EqualValues(t, 1, k.live("web"), "a drain waits for it")
 
@@ -74,7 +88,7 @@ func missingConnection(t *testing.T, k *runner, s testAddrs) {
 	other.play("sFA")
 	k.requireRoom(t, s, false, "it counts again")
 
-	k.checkHolders(t, 3)
+	k.checkUntilFreed(t, 3)
 	k.connection(t, withPort(s.client, 2), frontend).handshake()
 	c.clientSeq += 1 << 28
 	c.serverSeq += 1 << 28

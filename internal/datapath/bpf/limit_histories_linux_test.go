@@ -181,7 +181,8 @@ func (c *limitClient) begin() {
 	c.isn += 1 << 25
 	c.clientSeq = c.isn + 1
 	c.serverSeq = ^c.isn
-	c.wasAccepted, c.hasFIN = false, false
+	c.wasAccepted = false
+	c.hasFIN = false
 	c.sendSYN()
 }
 
