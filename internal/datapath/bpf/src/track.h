@@ -27,7 +27,7 @@ static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum,
 	new = old & NAT_REMOVED ? old : (old & ~clear) | set;
 	e->flags = new;
 	bpf_spin_unlock(&e->lock);
-	nat_update_counts(sum, e->load_index, old, new);
+	nat_update_counts(e->load_index, old, new);
 	if (holds_slot(old) && !holds_slot(new))
 		notify_free_place(sum, load_of(sum, e));
 	if (is_established(old) && !is_established(new)) {
