@@ -18,8 +18,8 @@ import (
 // because they do not send everybody to the same host. Here one of the choices is free,
 // since looking at this host costs nothing.
 //
-// Distant peers get only the [Spillover]. Where there are none, it needs only the periodic reports, and causes no
-// load notices. [LeastConnections] balances better, and follows this rule by itself while it has no fresh counts.
+// It treats distant and relayed peers as [LeastConnections] does. Without distant ones, it needs only the periodic reports,
+// and causes no load notices. [LeastConnections] balances better, and follows this rule by itself while it has no fresh counts.
 //
 // With a D of 2 it can overload slow hosts, even if their weights are right. A D of 3 helps there, and
 // redirects more. With old reports and a large D, many entry hosts agree on the same host.
@@ -44,7 +44,7 @@ const (
 
 // Build implements [lb.Policy].
 func (p PowerOfD) Build(s *lb.Snapshot) lb.Picker {
-	return withSpillover(s, func(s *lb.Snapshot) lb.Picker { return p.build(s) })
+	return withSpillover(s, withRelayMargin(func(s *lb.Snapshot) lb.Picker { return p.build(s) }))
 }
 
 func (p PowerOfD) build(s *lb.Snapshot) *powerOfD {

@@ -43,9 +43,10 @@ func IsNegligible(price, wait time.Duration) bool { return wait > 10*price }
 // a redirect to that peer.
 func IsSlower(wait, peerWait, price time.Duration) bool { return wait > peerWait+price/2 }
 
-// LANPrice is the price of a redirect to a near peer while very many brief connections dial the entry host. At other
-// times that price is 0; price.LAN decides. A distant peer's price is higher.
-const LANPrice = 3 * time.Millisecond
+// LANPrice is the price of a redirect to a near peer while both hosts are saturated; package price has the rule. At
+// other times that price is 0, and a distant peer's is higher. It is how long a server on such a host may wait for a
+// processor, a time slice or two. The server works off so short a queue before a redirect could help.
+const LANPrice = 6 * time.Millisecond
 
 // RoomForBrief returns how many more open connections a host may get before LANPrice must stop keeping its clients from
 // a near peer. That point is reached when two conditions hold. The host has more connections than arrive in 50 ms at
@@ -63,17 +64,6 @@ func RoomForBrief(host, peer Load, rate float64) int {
 	brief := int64(min(rate*briefLife.Seconds(), math.MaxInt32))
 	asAtPeer := QueueLimit(peer.Conns * host.Weight / peer.Weight)
 	return int(min(max(brief, asAtPeer)-host.Conns, math.MaxInt32))
-}
-
-// SchedulingDelay is how long a server on a busy host may wait for a processor: a time slice or two.
-const SchedulingDelay = 6 * time.Millisecond
-
-// AnswerAtOnce reports whether the servers of a host and of its peer both answer almost at once: their mean waits are
-// below 0.75 ms. Such a server gets a queue whenever it has to wait for a processor, and works it off before a redirect
-// could help. So the caller tolerates a longer queue there. The peer's wait must be short, too, since the host's own
-// mean wait rises only late in a surge.
-func AnswerAtOnce(wait, peerWait time.Duration) bool {
-	return max(wait, peerWait) < 750*time.Microsecond
 }
 
 // IsLANPrice reports whether a price is above 0 and at most LANPrice, so that only a near peer can have it.

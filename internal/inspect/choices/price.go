@@ -51,14 +51,22 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 	case lb.Serve:
 		for i := range seen {
 			peer := &seen[i]
-			if !peer.Eligible || peer.Price == 0 {
+			var advantage string
+			switch {
+			case !peer.Eligible:
+				continue
+			case peer.Connections*here.Weight < here.Connections*peer.Weight:
+				advantage = peer.ID + " had fewer connections"
+			case peer.Fresh && peer.work() < here.work():
+				advantage = peer.ID + " was less busy"
+			default:
 				continue
 			}
-			if peer.Connections*here.Weight < here.Connections*peer.Weight {
-				return peer.ID + " had fewer connections, but the detour was not worth " + comparePrice(here, peer)
+			if peer.Price > 0 {
+				return advantage + ", but the detour was not worth " + comparePrice(here, peer)
 			}
-			if peer.Fresh && peer.work() < here.work() {
-				return peer.ID + " was less busy, but the detour was not worth " + comparePrice(here, peer)
+			if peer.relayed && !c.ByOffload {
+				return advantage + ", but its replies would be relayed, which takes a greater difference than chance explains"
 			}
 		}
 	}
@@ -89,11 +97,7 @@ func comparePrice(here, peer *Candidate) string {
 	if !peer.hasLANPrice() {
 		return text
 	}
-	text += "; a near peer has a price while connections are brief and many"
-	if loadrule.AnswerAtOnce(here.meanWait(), peer.meanWait()) {
-		text += ", and a server that answers at once may have a queue of " + milliseconds(loadrule.SchedulingDelay.Seconds())
-	}
-	return text
+	return text + "; a near peer has a price while very many clients saturate the processors of both hosts"
 }
 
 func milliseconds(seconds float64) string { return fmt.Sprintf("%.0f ms", 1000*seconds) }

@@ -56,6 +56,7 @@ type hostState struct {
 	excluded string // why the host is not eligible, in words
 	weight   uint16
 	flags    lb.Flags
+	relayed  bool
 }
 
 func summarizeSnapshot(policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
@@ -75,7 +76,7 @@ func summarizeSnapshot(policy lb.Policy, s *lb.Snapshot) *snapshotSummary {
 	var states [maxCandidates]hostState
 	for k, i := range x.index {
 		h := &s.Hosts[i]
-		states[k] = hostState{id: h.ID, excluded: s.Excluded[h.ID], weight: h.Weight, flags: h.Flags}
+		states[k] = hostState{id: h.ID, excluded: s.Excluded[h.ID], weight: h.Weight, flags: h.Flags, relayed: h.Relayed}
 		x.figures[k] = hostFigures{
 			age:      toMicroseconds(h.Age),
 			meanWait: toMicroseconds(h.MeanWait),

@@ -66,6 +66,8 @@ type host struct {
 	changed  time.Duration
 	reported time.Duration
 
+	utilization float64 // the share of busy slots in its last report
+
 	share sharing
 }
 

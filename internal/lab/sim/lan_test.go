@@ -51,6 +51,16 @@ func TestPriceOnALANKeepsTheTailShort(t *testing.T) {
 	}
 }
 
+// Both hosts are dialled by enough clients for the price, but only the first is saturated.
+func TestSaturatedHostRedirectsToAnIdlePeer(t *testing.T) {
+	t.Parallel()
+	sc := briefRequests(time.Millisecond, 2, "zipf:s=1.5")
+	sc.Hosts = 2
+	sc.Load = 0.7 // 2,070 clients a second dial the first, which can serve 2,000
+	priced, free := requireTailAsWithoutPrices(t, sc)
+	require.InEpsilon(t, free.Share, priced.Share, 0.05)
+}
+
 func TestPriceOnALANRelievesAHostThatBecomesSlow(t *testing.T) {
 	t.Parallel()
 	sc := briefRequests(time.Millisecond, 4, "uniform")

@@ -96,7 +96,8 @@ func (s *simulation) onCountChange(n int32) {
 // the share of its connection limit in use.
 func (s *simulation) resources(h *host) lb.Resources {
 	r := reports.UnknownResources
-	r.CPU = float32(min(h.takeUtilization(s.slots, s.now), 1))
+	h.utilization = min(h.takeUtilization(s.slots, s.now), 1)
+	r.CPU = float32(h.utilization)
 	if s.sc.Limit > 0 {
 		r.Memory = float32(h.conns.Load()) / float32(s.sc.Limit)
 	}

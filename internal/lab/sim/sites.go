@@ -54,11 +54,13 @@ func (s *simulation) setPrices(c *balancer) {
 		h := &c.snapshot.Hosts[i]
 		roundTrip := 2 * s.oneWay(c.ownHost, hostIndex(h.ID)) / stretch
 		path := price.Path{RoundTrip: roundTrip, IsFar: roundTrip >= price.FarRoundTrip, RepliesReturn: true}
-		h.Price = path.Price(false)
+		h.Price = max(h.Price, path.Price(false))
+		h.Relayed = roundTrip > 0
 	}
 }
 
-// measureWaits puts each host's rate and mean wait into its table, and schedules the next time.
+// measureWaits puts each host's rate, mean wait and saturation into its table, and schedules the next time. A slot counts
+// as a processor.
 func (s *simulation) measureWaits() {
 	const interval = reports.DefaultPeriod * stretch
 	s.events.push(event{s.now + interval, measure, 0})
@@ -68,6 +70,12 @@ func (s *simulation) measureWaits() {
 		h.table.SetWait(serviceName, rate, meanWait, clock(s.now), interval)
 	}
 	for i := range s.balancers {
-		s.balancers[i].state.dirty = true
+		c := &s.balancers[i]
+		c.state.dirty = true
+		if c.ownHost != none && price.AppliesOnLAN(c.policy) {
+			h := &s.hosts[c.ownHost]
+			processors := func() (used, capacity float64) { return h.utilization * float64(s.slots), float64(s.slots) }
+			h.table.SetSaturated(serviceName, c.state.saturation.Read(c.state.dialled, clock(s.now/stretch), processors))
+		}
 	}
 }

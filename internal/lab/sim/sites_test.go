@@ -49,6 +49,20 @@ func TestFirstClientsStayAtTheirSite(t *testing.T) {
 	}
 }
 
+// Hosts in one cloud are 2 ms apart, and relay their replies. DNS is even.
+func TestCloudRedirectsOnlyForAClearReason(t *testing.T) {
+	t.Parallel()
+	roomy := Scenario{Hosts: 3, Sites: 3, RoundTrip: 0.02, Slots: 64, Load: 0.235, Requests: 10, Think: 2, KeepAlive: 2, Period: 5, Length: 300}
+	require.Less(t, run(t, roomy).Share, 0.15)
+	busy := Scenario{Hosts: 4, Sites: 4, RoundTrip: 0.02, Slots: 8, Load: 0.85, Period: 5, Length: 300}
+	mean := run(t, busy).Mean
+
+	roomy.Policy = withoutPrices
+	require.Greater(t, run(t, roomy).Share, 0.25, "the control")
+	busy.Policy = withoutPrices
+	require.Less(t, mean, 1.1*run(t, busy).Mean, "queues still move clients")
+}
+
 func TestDetourTakesItsRoundTrips(t *testing.T) {
 	t.Parallel()
 	sc := Scenario{Hosts: 2, Sites: 2, RoundTrip: 0.5, Slots: 50, Load: 0.1, Period: 5, Entry: "one", Service: "fixed", Weights: []int{0, 1}, Length: 50}

@@ -36,7 +36,7 @@ func (p Path) Price(pricesRelay bool) time.Duration {
 	case p.IsFar && p.RepliesReturn:
 		return pricedRoundTrips * max(p.RoundTrip, FarRoundTrip)
 	case p.IsFar:
-		return pricedRoundTrips * p.RoundTrip / 2 // only the client's packets take the detour
+		return pricedRoundTrips * max(p.RoundTrip, FarRoundTrip) / 2 // only the client's packets take the detour
 	case p.RepliesReturn && pricesRelay:
 		// A relayed download passes the uplinks of both hosts, so the redirect relieves neither uplink. However short
 		// the path is, it therefore gets the price of a relayed path that is just long enough to be far.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/balance/hashing"
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 	"github.com/carom-dpr/carom/internal/load/price"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -58,11 +59,10 @@ type Redirects struct {
 // chosen peers' Feeds at the counts from their notices. Call it once the hosts' flags and prices are final, before a
 // policy gets the snapshot. This host need not have the service itself.
 //
-// Attach itself sends nothing, with one exception. If some hosts' programs report a load of their own, it sends advance
-// subscriptions to the peers whose reports lack that figure; see askForOwnLoads.
+// Attach itself sends only the advance subscriptions of askForOwnLoads and cutShort.
 //
 // The peers with the lowest price, which are the nearest, are chosen first. The others get only the spillover, for
-// which their reports are enough.
+// which their reports are enough. A peer with the LAN price is never chosen: neither host has time to spare for notices.
 //
 // The number of peers grows with the load that this host redirects, since eight peers could not absorb any amount. A
 // host that redirects the load of three average peers subscribes at twelve. That load is measured both in open
@@ -70,9 +70,13 @@ type Redirects struct {
 // connections are idle, and hide the few busy ones.
 func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected Redirects) {
 	var peers []rankedHost
+	var saturated []string
 	var conns, rate float64
 	for i := range snap.Hosts {
-		if h := &snap.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Age > 0 {
+		switch h := &snap.Hosts[i]; {
+		case loadrule.IsLANPrice(h.Price):
+			saturated = append(saturated, h.ID)
+		case h.Eligible() && !h.IsLocal() && h.Age > 0:
 			rank := hashing.Mix(uint64(n.self)<<32 | uint64(HashHost(h.ID)))
 			peers = append(peers, rankedHost{rank: rank, Host: h})
 			conns += float64(h.Feed.Reported)
@@ -113,9 +117,13 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected Redirects
 	l.size = max(needed, l.size/factor, minSubscribed)
 	l.sizedAt = now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
+	l.cutShort(saturated, now)
 	l.askForOwnLoads(unreported, now)
-	snap.OnWatch = l.subscribe
-	snap.WatchAhead = l.subscribeInAdvance
+	l.flush()
+	if len(peers) > 0 {
+		snap.OnWatch = l.subscribe
+		snap.WatchAhead = l.subscribeInAdvance
+	}
 	own := n.published[l.service]
 	if self := snap.Self(); self >= 0 && own != nil {
 		snap.Hosts[self].Feed.Waiting = own.Waiting
@@ -172,6 +180,17 @@ func (l *subscriptionList) peerOf(h *lb.Host, now time.Duration) *subscribedPeer
 	return p
 }
 
+// cutShort ends the notices of peers before their leases do. It replaces each ordinary subscription by an advance one,
+// which gets only a few notices.
+func (l *subscriptionList) cutShort(peers []string, now time.Duration) {
+	for _, id := range peers {
+		if p := l.peers[id]; p != nil && p.renewAt != 0 {
+			p.renewAt = 0
+			l.enqueueSubscription(p, kindAdvanceSubscription, now)
+		}
+	}
+}
+
 // lackOwnLoad returns the peers whose reports lack an OwnLoad, the figure that a program reports as its load. It
 // returns nil if no host of the snapshot has such a figure.
 func lackOwnLoad(snap *lb.Snapshot, peers []rankedHost) []rankedHost {
@@ -194,7 +213,6 @@ func (l *subscriptionList) askForOwnLoads(hosts []rankedHost, now time.Duration)
 			h.Feed.OwnLoad = uint32(p.waiting.Load())
 		}
 	}
-	l.flush()
 }
 
 // pollsPerInterval is how often NoticesConfig.Poll may be called in one notifyInterval: by default once in 0.1 ms.

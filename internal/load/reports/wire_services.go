@@ -159,6 +159,32 @@ func parseWait(s *ServiceReport, entry []byte) {
 	s.MeanWait = decodeTime(binary.BigEndian.Uint16(entry[2:]), time.Microsecond)
 }
 
+// appendSaturated appends which services are Saturated, unless none is, or b would get longer than maxLen. Without the
+// field, peers merely redirect more.
+func (r *Report) appendSaturated(b []byte, maxLen int) []byte {
+	const fieldLen = 2 + 4
+	var bits uint32
+	for i, s := range r.Services {
+		if s.Saturated {
+			bits |= 1 << i
+		}
+	}
+	if bits == 0 || len(b)+fieldLen > maxLen {
+		return b
+	}
+	return binary.BigEndian.AppendUint32(append(b, fieldSaturated, 4), bits)
+}
+
+func (r *Report) parseSaturated(v []byte) bool {
+	if len(v) != 4 {
+		return false
+	}
+	for i := range r.Services {
+		r.Services[i].Saturated = binary.BigEndian.Uint32(v)>>i&1 != 0
+	}
+	return true
+}
+
 // In fieldServiceFrontends, one of these values replaces the index of an IPv4 or IPv6 address that is configured for
 // the service, but that the host does not have at present.
 const (

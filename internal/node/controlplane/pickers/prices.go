@@ -1,6 +1,9 @@
 package pickers
 
 import (
+	"sync"
+	"time"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/load/price"
@@ -9,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// setPrices sets lb.Host.Price, the latency penalty of a redirect, by the path to each host in a service's snapshot. A
+// setPrices sets lb.Host.Price and Relayed by the path to each host in a service's snapshot. A
 // pricing wrapper around the policy may turn prices off, or ask for those of relayed replies. setPrices returns the
 // policy without that wrapper.
 func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]wiring.Route) lb.Policy {
@@ -19,33 +22,41 @@ func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]wiring.Rou
 	}
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = routes[h.ID].Price(prices == choices.PriceRelayed)
+		h.Price = max(h.Price, routes[h.ID].Price(prices == choices.PriceRelayed)) // The table may have set the LAN price.
+		h.Relayed = routes[h.ID].RepliesReturn
 	}
 	return policy
 }
 
-// lanKey is the key of a service's price.LAN in lb.Snapshot.Memory.
-type lanKey struct{}
-
-// mayHaveLANPrices reports whether near peers can have a price for a service. policy still has its pricing wrapper.
+// mayHaveLANPrices reports whether near peers can have a price for a service.
 //
 // Only a queue of requests makes clients spill over. UDP has none, and a program's own load may have any unit. A
 // persistent service places a client for many connections.
-func mayHaveLANPrices(s *spec.Service, policy lb.Policy) bool {
-	policy, prices := choices.UnwrapPricing(policy)
+func mayHaveLANPrices(s *spec.Service) bool {
+	policy, prices := choices.UnwrapPricing(s.Policy)
 	hasRequestQueue := s.Proto == dpr.TCP && s.Load == nil
 	return prices != choices.PriceNone && hasRequestQueue && s.Persistence == 0 && price.AppliesOnLAN(choices.ByValue(policy))
 }
 
-// setLANPrices puts a price on the near peers while a service's connections are brief and many. That does not change
-// which peers are the nearest, so it may follow the choice of the peers to whose load notices this host subscribes.
-func (u *rebuild) setLANPrices(service string, snap *lb.Snapshot) {
-	counts := u.Engine.Control().Load.Service(service)
-	lan, _ := snap.Memory.LoadOrStore(lanKey{}, new(price.LAN))
-	clients := price.Clients{
-		Dialled:    counts.Served + counts.RedirectedOut,
-		Served:     counts.Served + counts.RedirectedIn,
-		Handshakes: int64(counts.Pending.Load()),
+// saturationKey is the key of a service's price.Saturation in lb.Snapshot.Memory.
+type saturationKey struct{}
+
+// ReportSaturation tells the load table which services saturate this host, so that near peers have the LAN price in its
+// snapshots. Call it in each round.
+func (b *Builder) ReportSaturation(sp *spec.Spec, now time.Time) {
+	if b.Processors == nil || now.Sub(b.saturationReadAt) < price.MinReadSpan {
+		return
 	}
-	lan.(*price.LAN).SetPrices(snap, clients, u.now.Sub(u.epoch))
+	b.saturationReadAt = now
+	processors := sync.OnceValues(func() (used, capacity float64) {
+		use, _ := b.Processors.Measure(now) // An unknown use is zero, which saturates nothing.
+		return use.Used, use.Capacity
+	})
+	for i := range sp.Services {
+		s := &sp.Services[i]
+		counts := b.Engine.Control().Load.Service(s.Name)
+		saturation, _ := b.Deadlines.Of(s.Name).Memory.LoadOrStore(saturationKey{}, new(price.Saturation))
+		isSaturated := mayHaveLANPrices(s) && saturation.(*price.Saturation).Read(counts.Served+counts.RedirectedOut, now, processors)
+		b.Table.SetSaturated(s.Name, isSaturated)
+	}
 }
