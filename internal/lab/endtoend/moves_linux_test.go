@@ -67,6 +67,25 @@ var lateFollower = situation{
 	},
 }
 
+// A bridge for routed guests borrows the host's address: on h2 before its router starts, and on h1 while it runs.
+var sharedAddress = situation{
+	name: "shared-address", hosts: 2,
+	arrange: func(s *site) {
+		s.configureAll("services", webRoundRobin)
+		s.host(2).lendAddress()
+	},
+	play: func(s *site) {
+		s.dialMany(s.host(1), 12, s.hold)
+		s.host(1).lendAddress()
+		s.dialMany(s.host(2), 12, s.hold)
+		s.dialMany(s.host(1), 12, s.hold)
+	},
+}
+
+func (h *host) lendAddress() {
+	h.shell("ip link add vmbr0 up type bridge; ip address add " + h.Addr4().String() + "/32 dev vmbr0")
+}
+
 // outrunRouter moves the address of h1 while its router is stopped. The router goes on once the kernel has tried to reset
 // a connection.
 func outrunRouter(s *site, to string) {

@@ -42,6 +42,7 @@ var situations = []situation{
 	olderStream,
 	movingAddress,
 	lateFollower,
+	sharedAddress,
 	{
 		// Each host is the next hop of a route, as with Calico or flannel's host-gw.
 		name: "pod-route",

@@ -63,6 +63,22 @@ func Defaults(nl *netlink.Handle, sources []netip.Addr, interfaces []int) (gatew
 	return gateways, nil
 }
 
+// HasDefault reports whether a default route leaves by an interface, in general or for packets from one of the host's
+// addresses. The route needs no gateway. After an error the result is false.
+func HasDefault(nl *netlink.Handle, from netip.Addr, index int) bool {
+	remote := remote6
+	if from.Is4() {
+		remote = remote4
+	}
+	for _, source := range []net.IP{nil, from.AsSlice()} {
+		r, _ := findDefaultRoute(nl, remote, netlink.RouteGetOptions{OifIndex: index, SrcAddr: source})
+		if r.LinkIndex == index || slices.ContainsFunc(r.MultiPath, func(hop *netlink.NexthopInfo) bool { return hop.LinkIndex == index }) {
+			return true
+		}
+	}
+	return false
+}
+
 // A Route is a default route. Its Gateway has no Addr if it only names an interface.
 type Route struct {
 	Gateway

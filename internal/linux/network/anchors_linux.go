@@ -63,20 +63,34 @@ func (h *Host) locate(a anchor) (netlink.Link, error) {
 	}
 	link, err := h.nl.LinkByIndex(a.last.Index)
 	switch {
-	case slices.Contains(h.cache.holders[a.addr], a.last.Index):
-	case len(holders) > 0 && (isCard(holders[0]) || isGone(err)):
+	case len(holders) > 0 && (isGone(err) || h.attracts(holders[0], a)):
 		return holders[0], nil
+	case slices.Contains(h.cache.holders[a.addr], a.last.Index):
 	case a.origin != "" && isGone(err):
 		return h.nl.LinkByName(a.origin)
-	case len(h.cache.holders[a.addr]) == 1 && !h.hasAddrs(a.last.Index): // For a dummy's address, the default route decides.
-		if successor, err := h.interfaceOf(a.addr, h.cache.own); err == nil && isCard(successor) {
+	case len(holders) == 0 && len(h.cache.holders[a.addr]) == 1 && !h.hasAddrs(a.last.Index):
+		// For a dummy's address, the default route decides.
+		if successor, err := h.interfaceOf(a.addr); err == nil && isCard(successor) {
 			return successor, nil
 		}
 	}
 	return link, err
 }
 
-// listOnlyHolders returns the interfaces that have an address, or none if it is virtual. Such an address stays on lo or a
+// attracts reports whether an anchor leaves its interface for the first holder of its address. It does not for a mere
+// borrower, which is all that is left while a card renews its lease. A tunnel needs a default route, since BPF cannot use one.
+func (h *Host) attracts(holder netlink.Link, a anchor) bool {
+	if holder.Attrs().Index == a.last.Index {
+		return false
+	}
+	least := rankDeadCard
+	if !isCard(holder) {
+		least = rankDefaultRoute
+	}
+	return h.nl.rankHolder(a.addr, holder) >= least
+}
+
+// listOnlyHolders is holdersOf, but returns none for a virtual address. Such an address stays on lo or a
 // dummy, while VRRP adds it to other interfaces and takes it away. The caller holds mu, and has cached the addresses.
 func (h *Host) listOnlyHolders(a netip.Addr) ([]netlink.Link, error) {
 	links, err := h.holdersOf(a)

@@ -28,14 +28,16 @@ func (h *Host) Inside() []netip.Prefix {
 		return h.cache.inside // the next call tries again
 	}
 	var inside []netip.Prefix
-	for a, index := range h.cache.own {
-		if !a.IsGlobalUnicast() {
-			continue
-		}
-		inside = append(inside, netip.PrefixFrom(a, a.BitLen()))
-		// These networks have routes, too, which a long table may hide.
-		if network := h.cache.prefixes[a].Masked(); h.isBehind(network, index, netip.Addr{}) {
-			inside = append(inside, network)
+	for index, networks := range h.cache.networks {
+		for _, p := range networks {
+			if !p.Addr().IsGlobalUnicast() {
+				continue
+			}
+			inside = append(inside, netip.PrefixFrom(p.Addr(), p.Addr().BitLen()))
+			// These networks have routes, too, which a long table may hide.
+			if h.isBehind(p.Masked(), index, netip.Addr{}) {
+				inside = append(inside, p.Masked())
+			}
 		}
 	}
 	for _, family := range []uint8{unix.AF_INET, unix.AF_INET6} {
@@ -65,7 +67,7 @@ func (h *Host) isBehind(network netip.Prefix, index int, nextHop netip.Addr) boo
 	if isOwnNetwork || !network.Addr().IsGlobalUnicast() {
 		return false
 	}
-	_, isOwn := h.cache.prefixes[nextHop] // Cilium routes its pods through an address of the host.
+	_, isOwn := h.cache.holders[nextHop] // Cilium routes its pods through an address of the host.
 	return !nextHop.IsValid() || isOwn || !slices.Contains(h.cache.indexes, index)
 }
 

@@ -2,14 +2,12 @@ package network
 
 import (
 	"fmt"
-	"maps"
 	"net"
 	"net/netip"
 	"os"
 	"slices"
 
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/nlconn"
 )
@@ -84,12 +82,23 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 // findAttachments returns where the frontends are, or else were before. It leaves out those that are routed here, or
 // come later. The caller holds proxyMu.
 func (h *Host) findAttachments(links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
+	holders := make(map[netip.Addr][]netlink.Link)
+	for _, a := range addrs {
+		if link := links[a.LinkIndex]; link != nil {
+			holders[addrOf(&a)] = append(holders[addrOf(&a)], link)
+		}
+	}
 	found := make(map[netip.Addr]attachment)
-	maps.Copy(found, h.networks)
+	for _, frontend := range h.frontends {
+		h.nl.sortHolders(frontend, holders[frontend])
+		if was, isKnown := h.networks[frontend]; isKnown {
+			found[frontend] = was
+		}
+	}
 	for _, a := range addrs {
 		link := links[a.LinkIndex]
 		p, _ := netip.ParsePrefix(a.IPNet.String())
-		if link == nil || !slices.Contains(h.frontends, p.Addr()) {
+		if link == nil || !slices.Contains(h.frontends, p.Addr()) || link != holders[p.Addr()][0] {
 			continue
 		}
 		at := attachment{name: link.Attrs().Name, kind: link.Type(), network: p.Masked()}
@@ -101,15 +110,11 @@ func (h *Host) findAttachments(links map[int]netlink.Link, addrs []netlink.Addr)
 		}
 		found[p.Addr()] = at
 	}
-	maps.DeleteFunc(found, func(a netip.Addr, _ attachment) bool { return !slices.Contains(h.frontends, a) })
 	return found
 }
 
 // findNetworkAround returns the network of an address that has no prefix of its own, or the zero Prefix. That is the
 // on-link route of its interface which covers it. A macvlan is on its parent's networks, too.
-//
-// A host may have a million routes, so they are not listed. The kernel is asked for the way to the addresses next to
-// this one, some of which may be this host's own.
 func (h *Host) findNetworkAround(single netip.Addr, link netlink.Link) netip.Prefix {
 	attrs := link.Attrs()
 	if attrs.Flags&net.FlagLoopback != 0 {
@@ -120,17 +125,10 @@ func (h *Host) findNetworkAround(single netip.Addr, link netlink.Link) netip.Pre
 		interfaces = append(interfaces, attrs.ParentIndex)
 	}
 	for _, index := range interfaces {
-		for bit := range 8 {
-			neighbour := single.AsSlice()
-			neighbour[len(neighbour)-1] ^= 1 << bit
-			// This fails if there is no such route.
-			routes, _ := h.nl.RouteGetWithOptions(neighbour, &netlink.RouteGetOptions{OifIndex: index, FIBMatch: true})
-			for _, r := range routes {
-				network, _ := netip.ParsePrefix(r.Dst.String())
-				isOnLink := r.Type == unix.RTN_UNICAST && r.LinkIndex == index && r.Gw == nil && r.Via == nil
-				if isOnLink && network.Bits() > 0 && network.Contains(single) {
-					return network
-				}
+		for network, r := range h.nl.routesAround(single, index) {
+			isOnLink := r.LinkIndex == index && r.Gw == nil && r.Via == nil
+			if isOnLink && network.Bits() > 0 {
+				return network
 			}
 		}
 	}

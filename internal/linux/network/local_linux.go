@@ -20,7 +20,7 @@ import (
 // One goroutine may use it at a time.
 type LocalClients struct {
 	host           *Host
-	own            map[netip.Addr]int
+	own            map[netip.Addr][]int
 	containerLinks map[int]bool        // by index
 	verdicts       map[netip.Addr]bool // of Contains
 }
@@ -35,15 +35,14 @@ func (h *Host) LocalClients() (*LocalClients, error) {
 	if h.closed {
 		return nil, os.ErrClosed
 	}
-	own, err := h.ownAddrs()
-	if err != nil {
+	if err := h.readOwnAddrs(); err != nil {
 		return nil, err
 	}
 	links, err := h.nl.LinkList()
 	if err != nil {
 		return nil, fmt.Errorf("list interfaces: %w", err)
 	}
-	local := &LocalClients{host: h, own: own, containerLinks: map[int]bool{}, verdicts: map[netip.Addr]bool{}}
+	local := &LocalClients{host: h, own: h.cache.holders, containerLinks: map[int]bool{}, verdicts: map[netip.Addr]bool{}}
 	for _, link := range links {
 		isCaptured := func(c Interface) bool { return c.Name == link.Attrs().Name && !c.IsEgressOnly() }
 		if slices.Contains(containerLinkTypes, link.Type()) && !slices.ContainsFunc(h.interfaces, isCaptured) {

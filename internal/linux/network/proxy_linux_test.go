@@ -63,7 +63,6 @@ func TestMissingAddrs(t *testing.T) {
 			require.Empty(t, lost, "after an error nothing is known to be missing")
 		}
 	}
-	require.False(t, isAddr(new(net.IPAddr), h.Addr4()))
 }
 
 func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {

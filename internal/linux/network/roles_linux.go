@@ -51,8 +51,8 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 		if len(h.cfg.Interfaces) == 0 {
 			indexes = h.listAnswering(a.addr)
 		}
+		indexes = append(indexes, indexesOf(holders)...)
 		for _, holder := range holders {
-			indexes = append(indexes, holder.Attrs().Index)
 			switch answers, err := h.parentAnswers(holder); {
 			case err != nil && !isGone(err):
 				return nil, fmt.Errorf("parent of %s: %w", holder.Attrs().Name, err)
@@ -94,19 +94,19 @@ func (h *Host) parentAnswers(link netlink.Link) (bool, error) {
 func (h *Host) listAnswering(a netip.Addr) []int {
 	// A network that only overlaps is another one. But an address may have none of its own, as a /32 on a dummy.
 	var home []netip.Prefix
-	for other, network := range h.cache.prefixes {
-		if network.Contains(a) && !network.IsSingleIP() && slices.Contains(h.cache.holders[a], h.cache.own[other]) {
-			home = append(home, network.Masked())
+	for _, index := range h.cache.holders[a] {
+		for _, network := range h.cache.networks[index] {
+			if network.Contains(a) && !network.IsSingleIP() {
+				home = append(home, network.Masked())
+			}
 		}
 	}
-	indexes := map[int]bool{}
-	for other, network := range h.cache.prefixes {
-		isSame := len(home) == 0 || slices.Contains(home, network.Masked())
-		if a.Is4() && other != a && network.Contains(a) && isSame {
-			indexes[h.cache.own[other]] = true
-		}
+	answers := func(other netip.Prefix) bool {
+		isSame := len(home) == 0 || slices.Contains(home, other.Masked())
+		return a.Is4() && other.Addr() != a && other.Contains(a) && isSame
 	}
-	return slices.Sorted(maps.Keys(indexes))
+	indexes := slices.Sorted(maps.Keys(h.cache.networks))
+	return slices.DeleteFunc(indexes, func(index int) bool { return !slices.ContainsFunc(h.cache.networks[index], answers) })
 }
 
 func isCard(link netlink.Link) bool { return canReceive(link) && link.Attrs().EncapType == "ether" }

@@ -178,6 +178,8 @@ func TestAddressWithoutCableIsMissing(t *testing.T) {
 	h.sh(t, "ip link set pub1-end down; ip link set eth0 down")
 	require.Equal(t, all[1:], n.MissingAddrs(all), "the peers notice the loss of the node address themselves")
 	require.Empty(t, n.listForeign(all), "a NAT rule that leads there does not lead to a container")
+	h.sh(t, "card guest 10.5.0.1/32")
+	require.Equal(t, all[1:], n.MissingAddrs(all), "no clients come by an interface that borrows the address")
 	h.sh(t, "card pub3 10.0.0.5/8")
 	require.Equal(t, all[1:], n.MissingAddrs(all), "a card on a wider network is no second card")
 	h.sh(t, "card pub2 10.5.0.2/24")

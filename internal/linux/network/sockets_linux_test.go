@@ -95,7 +95,7 @@ func TestLookupsLeaveOutEgressOnlyInterfaces(t *testing.T) {
 	require.Len(t, view.Interfaces, 2)
 	indexes, err := host.InterfaceIndexes()
 	require.NoError(t, err)
-	require.Equal(t, []int{view.Own[netip.MustParseAddr("192.0.2.1")]}, indexes)
+	require.Equal(t, view.holders[netip.MustParseAddr("192.0.2.1")], indexes)
 }
 
 // A lookup that has never found anything at a frontend may be blind there. It does not see a server that is bound to lo.
