@@ -18,8 +18,9 @@ import (
 // because they do not send everybody to the same host. Here one of the choices is free,
 // since looking at this host costs nothing.
 //
-// It treats distant and relayed peers as [LeastConnections] does. Without distant ones, it needs only the periodic reports,
-// and causes no load notices. [LeastConnections] balances better, and follows this rule by itself while it has no fresh counts.
+// Peers with a price get only the [Spillover], and [lb.Host.Relayed] ones get a client only if the connections differ by
+// more than chance explains. Without distant peers, it needs only the periodic reports, and causes no load notices.
+// [LeastConnections] balances better, and follows this rule by itself while it has no fresh counts.
 //
 // With a D of 2 it can overload slow hosts, even if their weights are right. A D of 3 helps there, and
 // redirects more. With old reports and a large D, many entry hosts agree on the same host.

@@ -10,18 +10,19 @@ import (
 
 // Some peer nearly always has a connection fewer, so a policy that compares counts redirects about half of all clients,
 // even if DNS is even. With relayed replies, each of these downloads would load two links. So a relayed peer is a
-// candidate only while this host is clearly above its share of the open, the active or the waiting connections.
+// candidate only while this host is clearly above its share of the open, the active or the waiting connections, or while
+// a peer is clearly below its share of the idle ones.
 //
 // Example: three equal hosts have 300 idle connections. Had each client dialled at random, a host would have 100, give
-// or take 8. So h1 keeps its clients until it has 117.
+// or take 8. So h1 keeps its clients until it has a sixth more, 117.
 
 const (
-	// connsDeviations is by how many standard deviations a host's open or active connections may exceed its share.
-	connsDeviations = 2
+	// connsDeviations is by how many standard deviations a host's connections may differ from its share.
+	connsDeviations = 3
 	// Lasting connections must end up spread, however many hosts there are. So their margin is at most this part of the
 	// share, unless that is less than fewConns: with fewer, even DNS would cost a cluster of full links over 5 %.
 	maxExcess = 1.0 / 6
-	fewConns  = 5
+	fewConns  = 7
 	// queueDeviations is connsDeviations for the waiting requests. It is lower, since clients notice a queue.
 	queueDeviations = 1.1
 )
@@ -62,28 +63,62 @@ func (p *relayMargin) LocalQuota() int {
 
 // room returns how many more clients this host keeps from its relayed peers at least, even if all of them wait.
 func (p *relayMargin) room() int {
-	open := func(h *lb.Host) (int64, bool) { return h.Open(), true }
+	// Among many hosts, one that has lost its lasting connections hardly lowers the others' shares. Only idle connections
+	// show that, since a host with a full link often has no download by chance.
+	idle := p.sum(idleConns)
+	for _, i := range p.peers {
+		n, isKnown := idleConns(&p.hosts[i])
+		if share, deviation := idle.shareOf(&p.hosts[i]); isKnown && float64(n) < share-connsDeviations*deviation {
+			return 0
+		}
+	}
 	connsMargin := func(share, deviation float64) float64 {
 		return min(connsDeviations*deviation, max(maxExcess*share, fewConns))
 	}
 	queueMargin := func(_, deviation float64) float64 { return queueDeviations * deviation }
-	return min(p.roomBy(open, connsMargin), p.roomBy((*lb.Host).Active, connsMargin), p.roomBy((*lb.Host).Waiting, queueMargin))
+	return min(p.roomBy(openConns, connsMargin), p.roomBy((*lb.Host).Active, connsMargin), p.roomBy((*lb.Host).Waiting, queueMargin))
 }
 
-// roomBy returns how many more connections put this host's count more than a margin above its share. It compares the
-// hosts whose counts are known. The deviation is that of a binomial distribution.
-func (p *relayMargin) roomBy(count func(*lb.Host) (int64, bool), margin func(share, deviation float64) float64) int {
+// A count returns one kind of a host's connections.
+type count func(*lb.Host) (conns int64, isKnown bool)
+
+func openConns(h *lb.Host) (int64, bool) { return h.Open(), true }
+
+func idleConns(h *lb.Host) (int64, bool) {
+	active, isKnown := h.Active()
+	return h.Open() - active, isKnown
+}
+
+// roomBy returns how many more connections put this host more than a margin above its share.
+func (p *relayMargin) roomBy(kind count, margin func(share, deviation float64) float64) int {
 	self := &p.hosts[p.local]
-	own, _ := count(self)
-	total, weight := own, int64(self.Weight)
+	all := p.sum(kind)
+	if all.weight == float64(self.Weight) {
+		return math.MaxInt32 // no peer's count is known
+	}
+	own, _ := kind(self)
+	share, deviation := all.shareOf(self)
+	limit := share + max(margin(share, deviation), 1) // One connection is never a clear difference.
+	return int(min(int64(limit)+1-own, math.MaxInt32))
+}
+
+// A total sums up the hosts whose counts are known.
+type total struct{ conns, weight float64 }
+
+func (p *relayMargin) sum(kind count) total {
+	own, _ := kind(&p.hosts[p.local])
+	t := total{conns: float64(own), weight: float64(p.hosts[p.local].Weight)}
 	for _, i := range p.peers {
-		if n, isKnown := count(&p.hosts[i]); isKnown {
-			total += n
-			weight += int64(p.hosts[i].Weight)
+		if n, isKnown := kind(&p.hosts[i]); isKnown {
+			t.conns += float64(n)
+			t.weight += float64(p.hosts[i].Weight)
 		}
 	}
-	part := float64(self.Weight) / float64(weight)
-	share := part * float64(total)
-	limit := share + max(margin(share, math.Sqrt(share*(1-part))), 1) // One connection is never a clear difference.
-	return int(min(int64(limit)+1-own, math.MaxInt32))
+	return t
+}
+
+// shareOf returns the mean and the standard deviation of a host's connections, had each chosen its host at random.
+func (t total) shareOf(h *lb.Host) (share, deviation float64) {
+	part := float64(h.Weight) / t.weight
+	return part * t.conns, math.Sqrt(t.conns * part * (1 - part))
 }

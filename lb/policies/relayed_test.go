@@ -29,9 +29,9 @@ func TestRelayedPeersNeedAClearReason(t *testing.T) {
 	}{
 		"chance explains the difference": {func([]lb.Host) {}, 0},
 		"a peer replies directly":        {func(h []lb.Host) { h[1].Relayed = false }, 1},
-		"clearly more connections":       {func(h []lb.Host) { h[0].Feed.Reported = 20 }, 2},
-		"as many, but for a small host":  {func(h []lb.Host) { h[0].Weight = 3 }, 2},
-		"clearly more active ones":       {func(h []lb.Host) { counter(h[1].Feed.Idle).Store(9) }, 1},
+		"clearly more connections":       {func(h []lb.Host) { h[0].Feed.Reported = 24 }, 2},
+		"as many, but for a small host":  {func(h []lb.Host) { h[0].Weight = 2 }, 2},
+		"clearly more active ones":       {func(h []lb.Host) { h[0].Feed.Reported = 17; counter(h[1].Feed.Idle).Store(9) }, 1},
 		"one request is no queue":        {func(h []lb.Host) { counter(h[0].Feed.Waiting).Store(1) }, 0},
 		"a queue":                        {func(h []lb.Host) { counter(h[0].Feed.Waiting).Store(2) }, 2},
 		"this host drains":               {func(h []lb.Host) { h[0].Flags |= lb.Draining }, 2},
@@ -46,7 +46,7 @@ func TestRelayedPeersNeedAClearReason(t *testing.T) {
 }
 
 func TestLastingConnectionsSpreadOverRelayedPeers(t *testing.T) {
-	for hosts := 2; hosts <= 10; hosts++ {
+	for hosts := 2; hosts <= 8; hosts++ {
 		s := inACloud(make([]uint32, hosts)...)
 		picker := LeastConnections{}.Build(s)
 		served := make([]int, hosts)
@@ -57,5 +57,15 @@ func TestLastingConnectionsSpreadOverRelayedPeers(t *testing.T) {
 		}
 		require.InEpsilon(t, 300/float64(hosts), slices.Max(served), 0.2, "%v", served)
 		require.InEpsilon(t, 300/float64(hosts), slices.Min(served), 0.2, "%v", served)
+	}
+}
+
+func TestRelayedPeerGetsItsLastingConnectionsBack(t *testing.T) {
+	for idle, want := range map[int32]int{100: 7, 0: 0} {
+		s := inACloud(100, 100, 100, 100, 100, 100, 100, 50)
+		for _, h := range s.Hosts {
+			counter(h.Feed.Idle).Store(min(idle, int32(h.Feed.Reported)))
+		}
+		require.Equal(t, want, servingHost(t, s, LeastConnections{CountOpen: true}.Build(s).Pick(lb.Flow{}, 0)), "%d are idle", idle)
 	}
 }

@@ -65,8 +65,8 @@ func (c *Record) describePrice(seen []Candidate, own, chosen int) string {
 			if peer.Price > 0 {
 				return advantage + ", but the detour was not worth " + comparePrice(here, peer)
 			}
-			if peer.relayed && !c.ByOffload {
-				return advantage + ", but its replies would be relayed, which takes a greater difference than chance explains"
+			if peer.relayed && !c.ByOffload && comparesWork(c.summary.policy) {
+				return advantage + ", but its replies would be relayed, so it needed a clear lead"
 			}
 		}
 	}

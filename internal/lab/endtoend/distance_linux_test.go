@@ -17,7 +17,7 @@ import (
 // In these situations the hosts are rented machines, each at a site of its own.
 var distanceSituations = []situation{
 	{
-		// In the zones of one cloud a redirect costs nearly nothing, so idle connections are spread as on a LAN.
+		// In the zones of one cloud a redirect costs nearly nothing, so idle connections are spread.
 		name: "cloud-idle", arrange: func(s *site) { s.rentMachines(allApart(0)) },
 	},
 	{
