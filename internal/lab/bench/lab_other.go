@@ -31,6 +31,4 @@ func runInstructions(context.Context, *options) (*report, error) { return nil, e
 
 func runMemory(context.Context, *options) (*report, error) { return nil, errLinux }
 
-func runRequests(context.Context, *options) (*report, error) { return nil, errLinux }
-
 func runRestart(context.Context, *options) (*report, error) { return nil, errLinux }

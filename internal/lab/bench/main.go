@@ -65,7 +65,7 @@ type options struct {
 	pause                 time.Duration
 	ipv6, short           bool
 	gossip, containers    bool
-	userspace, requests   bool
+	userspace             bool
 	json                  string
 }
 
@@ -76,7 +76,6 @@ func parseOptions() *options {
 	flag.BoolVar(&o.policy, "policy", false, "measure the default policy under wrk, compared with DNS alone and HAProxy")
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
-	flag.BoolVar(&o.requests, "requests", false, "compare package httpload with HAProxy, for lasting HTTP/2 clients during a rolling reload")
 	flag.BoolVar(&o.restart, "restart", false, "measure for how long a router's restart lets clients wait")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
@@ -175,8 +174,6 @@ func run(ctx context.Context, o *options) error {
 		measure = runInstructions
 	case o.memory:
 		measure = runMemory
-	case o.requests:
-		measure = runRequests
 	case o.restart:
 		measure = runRestart
 	case o.soak:
