@@ -30,5 +30,3 @@ func runBindings(context.Context, *options) (*report, error) { return nil, errLi
 func runInstructions(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runMemory(context.Context, *options) (*report, error) { return nil, errLinux }
-
-func runRestart(context.Context, *options) (*report, error) { return nil, errLinux }

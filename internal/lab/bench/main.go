@@ -6,7 +6,6 @@
 //	go run ./internal/lab/bench -policy   the default policy under wrk, compared with DNS alone and HAProxy
 //	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/lab/bench -memory   what a router takes from its host, compared with HAProxy
-//	go run ./internal/lab/bench -restart  for how long a router's restart lets clients wait
 //	go run ./internal/lab/bench -soak     millions of connections, to find leaks
 //	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
 //	go run ./internal/lab/bench -million  a million connections while routers restart, and a host dies and returns
@@ -51,7 +50,7 @@ type options struct {
 	lab, soak, faults     bool
 	instructions, memory  bool
 	rewrite, web, policy  bool
-	restart, million      bool
+	million               bool
 	scenarios, out, from  string
 	rounds, pairs         int
 	seconds, cores        float64
@@ -76,7 +75,6 @@ func parseOptions() *options {
 	flag.BoolVar(&o.policy, "policy", false, "measure the default policy under wrk, compared with DNS alone and HAProxy")
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
-	flag.BoolVar(&o.restart, "restart", false, "measure for how long a router's restart lets clients wait")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
 	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
 	flag.BoolVar(&o.million, "million", false, "open a million connections, restart each router, and let a host die and return; the kernel needs 9 GB")
@@ -108,7 +106,7 @@ func parseOptions() *options {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
-	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab, -policy and -restart compare its routers with those of this one")
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -policy compare its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), of -million (1,000,000), or that stay open during -lab (none)")
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated: "+eventNames())
@@ -174,8 +172,6 @@ func run(ctx context.Context, o *options) error {
 		measure = runInstructions
 	case o.memory:
 		measure = runMemory
-	case o.restart:
-		measure = runRestart
 	case o.soak:
 		measure = runSoak
 	case o.faults:
