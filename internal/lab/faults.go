@@ -9,24 +9,54 @@ import (
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
 // SetLink unplugs the host's eth0 from the switch, or plugs it in again. The interface
 // keeps its addresses.
 func (l *Lab) SetLink(h *Host, up bool) error {
-	eth0, err := h.nl.LinkByName("eth0")
+	_, port, err := l.cableOf(h)
 	if err != nil {
-		return fmt.Errorf("lab: host %s: eth0: %w", h.name, err)
-	}
-	port, err := l.segments.nl.LinkByIndex(eth0.Attrs().ParentIndex)
-	if err != nil {
-		return fmt.Errorf("lab: host %s: port of the switch: %w", h.name, err)
+		return err
 	}
 	if !up {
 		return l.segments.nl.LinkSetDown(port)
 	}
 	return errors.Join(l.segments.nl.LinkSetUp(port), l.segments.awaitCarrier(port.Attrs().Name), h.awaitCarrier("eth0"))
+}
+
+// cableOf returns the host's eth0, and the switch's port at its other end.
+func (l *Lab) cableOf(h *Host) (eth0, port netlink.Link, err error) {
+	if eth0, err = h.nl.LinkByName("eth0"); err != nil {
+		return nil, nil, fmt.Errorf("lab: host %s: eth0: %w", h.name, err)
+	}
+	if port, err = l.segments.nl.LinkByIndex(eth0.Attrs().ParentIndex); err != nil {
+		return nil, nil, fmt.Errorf("lab: host %s: port of the switch: %w", h.name, err)
+	}
+	return eth0, port, nil
+}
+
+// LimitLink limits the link between the host's eth0 and the switch to a rate in each direction, in bytes a second with
+// all headers. Each end queues packets for 30 ms, and drops the rest.
+func (l *Lab) LimitLink(h *Host, rate uint64) error {
+	eth0, port, err := l.cableOf(h)
+	if err != nil {
+		return err
+	}
+	const burst = 32 << 10
+	tokenBucket := func(end netlink.Link) netlink.Qdisc {
+		return &netlink.Tbf{
+			QdiscAttrs: netlink.QdiscAttrs{LinkIndex: end.Attrs().Index, Parent: netlink.HANDLE_ROOT},
+			Rate:       rate,
+			Buffer:     netlink.Xmittime(rate, burst),
+			Limit:      uint32(rate*30/1000) + burst,
+		}
+	}
+	if err := errors.Join(h.nl.QdiscAdd(tokenBucket(eth0)), l.segments.nl.QdiscAdd(tokenBucket(port))); err != nil {
+		return fmt.Errorf("lab: host %s: tbf: %w", h.name, err)
+	}
+	return nil
 }
 
 // PowerOff ends a host with one interface like a power failure: its peers get nothing more

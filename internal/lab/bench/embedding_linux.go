@@ -38,10 +38,13 @@ services:
   - {name: udp, protocol: udp, port: %[11]d}
 `
 
-// buildCommand builds the command carom into a folder, and returns its file.
-func buildCommand(ctx context.Context, dir string) (string, error) {
-	program := filepath.Join(dir, "carom")
-	build := exec.CommandContext(ctx, "go", "build", "-o", program, "github.com/carom-dpr/carom/examples/carom")
+// commandExample is the folder of the command carom, among the examples.
+const commandExample = "carom"
+
+// buildExample builds a program of the folder examples into dir, and returns its file.
+func buildExample(ctx context.Context, dir, name string) (string, error) {
+	program := filepath.Join(dir, name)
+	build := exec.CommandContext(ctx, "go", "build", "-o", program, "github.com/carom-dpr/carom/examples/"+name)
 	if out, err := build.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("go build: %w: %s", err, out)
 	}
@@ -118,7 +121,7 @@ func setUpCommand(w *testbed) error {
 	if err != nil {
 		return err
 	}
-	program, err := buildCommand(w.Context(), dir)
+	program, err := buildExample(w.Context(), dir, commandExample)
 	if err != nil {
 		return err
 	}

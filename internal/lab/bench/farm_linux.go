@@ -17,10 +17,11 @@ import (
 
 // A setup is what balances a farm.
 type setup struct {
-	name               string
-	start              func(*farm) error
-	userspace, command bool
-	program            string // that runs the routers; by default this one
+	name      string
+	start     func(*farm) error
+	userspace bool
+	example   string // the one that is built as its program, if any
+	program   string // that runs the routers; by default this one
 }
 
 // The setups that carom is compared with.
@@ -38,6 +39,7 @@ type farm struct {
 	targets   []netip.Addr // what the clients of each host dial
 	servers   []*slotServer
 	listeners []net.Listener
+	delivered byteCounter // the payload that has reached its receiver; only -links counts it
 }
 
 // newFarm returns when the clients can be served. After an error nothing is left behind.
@@ -60,12 +62,19 @@ func (f *farm) build() error {
 				return err
 			}
 		}
-		if err := f.startServer(i); err != nil {
+		if err := errors.Join(f.limitLink(h), f.startServer(i)); err != nil {
 			return err
 		}
 		f.targets = append(f.targets, h.Addr4())
 	}
 	return f.start(f)
+}
+
+func (f *farm) limitLink(h *lab.Host) error {
+	if f.load.linkRate == 0 {
+		return nil
+	}
+	return f.LimitLink(h, f.load.linkRate)
 }
 
 func (f *farm) startServer(i int) error {
@@ -81,13 +90,18 @@ func (f *farm) startServer(i int) error {
 			}
 		}
 	}
-	ln, err := f.Hosts[i].Listen("tcp", fmt.Sprintf(":%d", httpPort))
-	if err != nil {
-		return err
+	if f.load.upload {
+		serve = f.receiveUpload
 	}
 	f.servers = append(f.servers, s)
-	f.listeners = append(f.listeners, ln)
-	go acceptAll(ln, serve)
+	for _, port := range []int{httpPort, directPort} {
+		ln, err := f.Hosts[i].Listen("tcp", fmt.Sprintf(":%d", port))
+		if err != nil {
+			return err
+		}
+		f.listeners = append(f.listeners, ln)
+		go acceptAll(ln, serve)
+	}
 	return nil
 }
 
@@ -102,7 +116,7 @@ func startCarom(f *farm) error {
 		}
 		return r
 	}
-	if f.command {
+	if f.example == commandExample {
 		return f.startCommands(f.program, role)
 	}
 	return f.StartRouters(func(i int) launch.Role { return role(i) })
@@ -120,7 +134,7 @@ func startFarmProxy(f *farm) error {
 		f.targets[i] = proxy.Addr4()
 	}
 	_, err = f.StartHAProxy(proxy, conf)
-	return err
+	return errors.Join(err, f.limitLink(proxy))
 }
 
 // takeTurn runs a wrk for each host. It returns their sum, and the share of requests that another host has served.

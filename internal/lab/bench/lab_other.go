@@ -15,6 +15,8 @@ func eventNames() string { return "none, since they need Linux" }
 
 func runLab(context.Context, *options) (*report, error) { return nil, errLinux }
 
+func runLinks(context.Context, *options) (*report, error) { return nil, errLinux }
+
 func runPolicy(context.Context, *options) (*report, error) { return nil, errLinux }
 
 func runWeb(context.Context, *options) error { return errLinux }

@@ -1,6 +1,7 @@
 // Command bench compares carom with its alternatives. It measures them side by side in one run,
 // and prints ratios, since these depend less on the machine.
 //
+//	go run ./internal/lab/bench -links    how many links a cluster fills, compared with DNS alone and HAProxy
 //	go run ./internal/lab/bench -rewrite  translation, compared with gopacket
 //	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/lab/bench -policy   the default policy under wrk, compared with DNS alone and HAProxy
@@ -19,7 +20,7 @@
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples. -web takes about 45 minutes, or five with -short, and -out keeps its picture.
-// Without further flags, -lab takes an hour, and -policy eight minutes.
+// Without further flags, -lab takes an hour, -links 25 minutes, and -policy eight.
 //
 // In -faults, 75 % of the connections dial the first host. Long connections are echo sessions, downloads, uploads, and
 // HTTP requests and upgrades through nginx. All transfer data ten times a second, and every byte is checked. Beside
@@ -50,7 +51,7 @@ type options struct {
 	lab, soak, faults     bool
 	instructions, memory  bool
 	rewrite, web, policy  bool
-	million               bool
+	links, million        bool
 	scenarios, out, from  string
 	rounds, pairs         int
 	seconds, cores        float64
@@ -70,6 +71,7 @@ type options struct {
 
 func parseOptions() *options {
 	o := &options{}
+	flag.BoolVar(&o.links, "links", false, "measure how many of their links the hosts fill, compared with DNS alone and HAProxy")
 	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
 	flag.BoolVar(&o.policy, "policy", false, "measure the default policy under wrk, compared with DNS alone and HAProxy")
@@ -84,7 +86,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.from, "from", "", "print the report of the web clusters again, from the files of earlier -json that match this pattern")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians. With 0, -lab measures only its comparisons; -web has at most as many as its scenarios have seeds")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
-	flag.Float64Var(&o.seconds, "seconds", 0, "how long each measurement of -lab or -idle takes (default 3), or of -policy (2)")
+	flag.Float64Var(&o.seconds, "seconds", 0, "how long each measurement of -lab or -idle takes (default 3), of -policy (2), or of -links (10)")
 	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated; "+
 		"all routers share the cores, and 64 can overload two", func(list string) error {
 		for item := range strings.SplitSeq(list, ",") {
@@ -100,9 +102,9 @@ func parseOptions() *options {
 	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
 	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, udplong, httpold, 10kb, 1gb (the last four run only if named); "+
-		"for -policy and -web, the rows whose names match this regular expression")
+		"for -links, -policy and -web, the rows whose names match this regular expression")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2', 'bare engine, L2' or 'command, L2' (which is built from the current folder's module); "+
-		"for -policy, 'BPF', 'user space', 'command, BPF' or 'command, user space'; may be repeated", func(name string) error {
+		"for -policy, 'BPF', 'user space', 'command, BPF' or 'command, user space'; for -links, a column of carom; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
@@ -110,7 +112,8 @@ func parseOptions() *options {
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), of -million (1,000,000), or that stay open during -lab (none)")
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated: "+eventNames())
-	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
+	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+
+		"For -links, how many clusters of eight hosts do (default 2), or smaller ones with as many hosts")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for -lab, the faults and -million")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
@@ -126,6 +129,10 @@ func parseOptions() *options {
 	flag.Parse()
 	if o.policy {
 		o.seconds = cmp.Or(o.seconds, 2)
+	}
+	if o.links {
+		o.seconds = cmp.Or(o.seconds, 10)
+		o.parallel = cmp.Or(max(o.parallel, 0), 2)
 	}
 	o.seconds = cmp.Or(o.seconds, 3)
 	return o
@@ -160,6 +167,8 @@ func run(ctx context.Context, o *options) error {
 	case o.rewrite:
 		measure = runRewrite
 	case o.lab:
+	case o.links:
+		measure = runLinks
 	case o.policy:
 		measure = runPolicy
 	case len(o.idle) > 0:

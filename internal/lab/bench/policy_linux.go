@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// A workload is what wrk asks of three hosts.
+// A workload is what clients ask of a farm.
 type workload struct {
 	name      string
 	clients   clients
@@ -20,19 +20,21 @@ type workload struct {
 	work      time.Duration // for which a request keeps a worker
 	workers   int           // of each server; 0 means enough for all clients
 	keepAlive bool
-	cloud     bool // the network drops packets whose source address is not their sender's
+	cloud     bool   // the network drops packets whose source address is not their sender's
+	upload    bool   // the clients send the pages, and get a short response
+	linkRate  uint64 // of each host's link and of HAProxy's, in bytes a second; 0 means no limit
 	setups    []setup
 }
 
-// clients are the numbers of wrk's connections, by the host that DNS gives them.
-type clients [3]int
+// clients are the numbers of wrk's connections, by the host that DNS gives them. For -links, only their proportions count.
+type clients []int
 
 // The ways to run carom.
 var (
 	withBPF            = setup{name: "BPF", start: startCarom}
 	inUserspace        = setup{name: "user space", start: startCarom, userspace: true}
-	commandWithBPF     = setup{name: "command, BPF", start: startCarom, command: true}
-	commandInUserspace = setup{name: "command, user space", start: startCarom, command: true, userspace: true}
+	commandWithBPF     = setup{name: "command, BPF", start: startCarom, example: commandExample}
+	commandInUserspace = setup{name: "command, user space", start: startCarom, example: commandExample, userspace: true}
 
 	allSetups     = []setup{withBPF, inUserspace, commandWithBPF, commandInUserspace}
 	bothDatapaths = allSetups[:2]
@@ -64,7 +66,7 @@ func runPolicy(ctx context.Context, o *options) (*report, error) {
 		return nil, err
 	}
 	defer os.RemoveAll(dir)
-	selected, err := selectWorkloads(ctx, o, dir)
+	selected, err := selectWorkloads(ctx, o, dir, workloads, allSetups)
 	if err != nil {
 		return nil, err
 	}
@@ -88,22 +90,22 @@ func runPolicy(ctx context.Context, o *options) (*report, error) {
 	return r, nil
 }
 
-// selectWorkloads returns the workloads and setups that the options name. If any needs the command, it is built in dir.
-func selectWorkloads(ctx context.Context, o *options, dir string) (selected []workload, err error) {
+// selectWorkloads returns the workloads and setups that the options name. It builds the examples that they need in dir.
+func selectWorkloads(ctx context.Context, o *options, dir string, all []workload, setups []setup) (selected []workload, err error) {
 	wanted, err := regexp.Compile(o.only)
 	if err != nil {
 		return nil, fmt.Errorf("-only: %w", err)
 	}
 	var named []setup
 	for _, name := range o.forwarders {
-		i := slices.IndexFunc(allSetups, func(s setup) bool { return s.name == name })
+		i := slices.IndexFunc(setups, func(s setup) bool { return s.name == name })
 		if i < 0 {
 			return nil, fmt.Errorf("there is no forwarder %q", name)
 		}
-		named = append(named, allSetups[i])
+		named = append(named, setups[i])
 	}
-	var command string
-	for _, w := range workloads {
+	programs := map[string]string{} // by example
+	for _, w := range all {
 		if !wanted.MatchString(w.name) {
 			continue
 		}
@@ -112,14 +114,12 @@ func selectWorkloads(ctx context.Context, o *options, dir string) (selected []wo
 		}
 		w.setups = slices.Clone(w.setups)
 		for i, s := range w.setups {
-			if s.command && command == "" {
-				if command, err = buildCommand(ctx, dir); err != nil {
+			if s.example != "" && programs[s.example] == "" {
+				if programs[s.example], err = buildExample(ctx, dir, s.example); err != nil {
 					return nil, err
 				}
 			}
-			if s.command {
-				w.setups[i].program = command
-			}
+			w.setups[i].program = programs[s.example]
 		}
 		selected = append(selected, w)
 	}
@@ -135,7 +135,7 @@ func (w *workload) contestants(baseline string) []setup {
 	list := []setup{dnsAlone}
 	for _, s := range w.setups {
 		list = append(list, s)
-		if baseline != "" && !s.command {
+		if baseline != "" && s.example == "" {
 			s.name = baselineOf(s.name)
 			s.program = baseline
 			list = append(list, s)
