@@ -40,7 +40,7 @@ const (
 
 var (
 	embeddedWithBPF = setup{name: "embedded, BPF", start: startCarom}
-	bareEngine      = setup{name: "bare engine", start: startBareEngines, example: "router"}
+	bareEngine      = setup{name: "bare engine", start: startBareEngines, example: "router", userspace: true}
 
 	// linkSetups are carom's columns. Most rows have only the first, since all combinations would take too long.
 	linkSetups = []setup{commandWithBPF, commandInUserspace, embeddedWithBPF, bareEngine}
@@ -96,6 +96,18 @@ func (c *linkCell) sameAs(other *linkCell) bool {
 	return c.load == other.load
 }
 
+// cost returns about how much processor time the cell takes, in units of a host without a router.
+func (c *linkCell) cost() int {
+	hosts := len(c.load.clients)
+	switch {
+	case c.setup.name == dnsAlone.name, c.setup.name == haproxy:
+		return hosts
+	case c.setup.userspace:
+		return 3 * hosts
+	}
+	return 2 * hosts
+}
+
 // runLinks measures how many of their links the hosts fill.
 func runLinks(ctx context.Context, o *options) (*report, error) {
 	if err := errors.Join(lab.Available(), checkInstalled("haproxy")); err != nil {
@@ -145,19 +157,18 @@ func runLinks(ctx context.Context, o *options) (*report, error) {
 	return r, nil
 }
 
-// batchCells groups the cells that run at the same time, so that no group has more than so many hosts.
-func batchCells(cells []*linkCell, maxHosts int) (batches [][]*linkCell) {
-	var room []int // by batch, in hosts
+// batchCells groups the cells that run at the same time, so that a group costs at most the budget, or is one cell.
+func batchCells(cells []*linkCell, budget int) (batches [][]*linkCell) {
+	var room []int // by batch
 	for _, c := range cells {
-		hosts := len(c.load.clients)
-		i := slices.IndexFunc(room, func(free int) bool { return free >= hosts })
+		i := slices.IndexFunc(room, func(free int) bool { return free >= c.cost() })
 		if i < 0 {
 			i = len(batches)
 			batches = append(batches, nil)
-			room = append(room, maxHosts)
+			room = append(room, budget)
 		}
 		batches[i] = append(batches[i], c)
-		room[i] -= hosts
+		room[i] -= c.cost()
 	}
 	return batches
 }

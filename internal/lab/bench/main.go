@@ -113,7 +113,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated: "+eventNames())
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+
-		"For -links, how many clusters of eight hosts do (default 2), or smaller ones with as many hosts")
+		"For -links, how many clusters of eight hosts without routers do (default 3); a router doubles a cluster's cost, or triples it in user space")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for -lab, the faults and -million")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
@@ -132,7 +132,7 @@ func parseOptions() *options {
 	}
 	if o.links {
 		o.seconds = cmp.Or(o.seconds, 10)
-		o.parallel = cmp.Or(max(o.parallel, 0), 2)
+		o.parallel = cmp.Or(max(o.parallel, 0), 3)
 	}
 	o.seconds = cmp.Or(o.seconds, 3)
 	return o
