@@ -10,21 +10,25 @@ import (
 
 // Some peer nearly always has a connection fewer, so a policy that compares counts redirects about half of all clients,
 // even if DNS is even. With relayed replies, each of these downloads would load two links. So a relayed peer is a
-// candidate only while this host is clearly above its share of the open, the active or the waiting connections, or while
-// a peer is clearly below its share of the idle ones.
+// candidate only while this host's connections of some kind exceed its share by more than chance explains, or while a
+// peer's idle ones fall short in the same way.
 //
 // Example: three equal hosts have 300 idle connections. Had each client dialled at random, a host would have 100, give
-// or take 8. So h1 keeps its clients until it has a sixth more, 117.
+// or take 8. So h1 keeps its clients until it has 117.
 
+// Chance explains so many standard deviations.
 const (
-	// connsDeviations is by how many standard deviations a host's connections may differ from its share.
-	connsDeviations = 3
-	// Lasting connections must end up spread, however many hosts there are. So their margin is at most this part of the
-	// share, unless that is less than fewConns: with fewer, even DNS would cost a cluster of full links over 5 %.
+	// Downloads pile up at a link that is full for a moment, so they scatter more than other connections. With three
+	// deviations, a cluster of full links loses 6 % of its bandwidth.
+	activeDeviations = 4
+	idleDeviations   = 2
+	queueDeviations  = 1.1 // few, since clients notice a queue
+)
+
+// A storm of lasting connections must end up spread. So a margin is at most a part of the share, or fewConns if that is more.
+const (
 	maxExcess = 1.0 / 6
-	fewConns  = 7
-	// queueDeviations is connsDeviations for the waiting requests. It is lower, since clients notice a queue.
-	queueDeviations = 1.1
+	fewConns  = 12
 )
 
 // withRelayMargin wraps the Build of a policy that compares counts. Its pickers must be lb.QuotaPickers.
@@ -64,19 +68,20 @@ func (p *relayMargin) LocalQuota() int {
 // room returns how many more clients this host keeps from its relayed peers at least, even if all of them wait.
 func (p *relayMargin) room() int {
 	// Among many hosts, one that has lost its lasting connections hardly lowers the others' shares. Only idle connections
-	// show that, since a host with a full link often has no download by chance.
+	// show that, since a host often has no download by chance.
 	idle := p.sum(idleConns)
 	for _, i := range p.peers {
 		n, isKnown := idleConns(&p.hosts[i])
-		if share, deviation := idle.shareOf(&p.hosts[i]); isKnown && float64(n) < share-connsDeviations*deviation {
+		if share, deviation := idle.shareOf(&p.hosts[i]); isKnown && float64(n) < share-activeDeviations*deviation {
 			return 0
 		}
 	}
-	connsMargin := func(share, deviation float64) float64 {
-		return min(connsDeviations*deviation, max(maxExcess*share, fewConns))
-	}
-	queueMargin := func(_, deviation float64) float64 { return queueDeviations * deviation }
-	return min(p.roomBy(openConns, connsMargin), p.roomBy((*lb.Host).Active, connsMargin), p.roomBy((*lb.Host).Waiting, queueMargin))
+	return min(
+		p.roomBy(openConns, activeDeviations),
+		p.roomBy((*lb.Host).Active, activeDeviations),
+		p.roomBy(idleConns, idleDeviations),
+		p.roomBy((*lb.Host).Waiting, queueDeviations),
+	)
 }
 
 // A count returns one kind of a host's connections.
@@ -90,7 +95,7 @@ func idleConns(h *lb.Host) (int64, bool) {
 }
 
 // roomBy returns how many more connections put this host more than a margin above its share.
-func (p *relayMargin) roomBy(kind count, margin func(share, deviation float64) float64) int {
+func (p *relayMargin) roomBy(kind count, deviations float64) int {
 	self := &p.hosts[p.local]
 	all := p.sum(kind)
 	if all.weight == float64(self.Weight) {
@@ -98,7 +103,8 @@ func (p *relayMargin) roomBy(kind count, margin func(share, deviation float64) f
 	}
 	own, _ := kind(self)
 	share, deviation := all.shareOf(self)
-	limit := share + max(margin(share, deviation), 1) // One connection is never a clear difference.
+	margin := min(deviations*deviation, max(maxExcess*share, fewConns))
+	limit := share + max(margin, 1) // One connection is never a clear difference.
 	return int(min(int64(limit)+1-own, math.MaxInt32))
 }
 

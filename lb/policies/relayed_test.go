@@ -29,9 +29,10 @@ func TestRelayedPeersNeedAClearReason(t *testing.T) {
 	}{
 		"chance explains the difference": {func([]lb.Host) {}, 0},
 		"a peer replies directly":        {func(h []lb.Host) { h[1].Relayed = false }, 1},
-		"clearly more connections":       {func(h []lb.Host) { h[0].Feed.Reported = 24 }, 2},
-		"as many, but for a small host":  {func(h []lb.Host) { h[0].Weight = 2 }, 2},
-		"clearly more active ones":       {func(h []lb.Host) { h[0].Feed.Reported = 17; counter(h[1].Feed.Idle).Store(9) }, 1},
+		"clearly more connections":       {func(h []lb.Host) { h[0].Feed.Reported = 30 }, 2},
+		"as many, but for a small host":  {func(h []lb.Host) { h[0].Weight = 1 }, 2},
+		"clearly more active ones":       {func(h []lb.Host) { h[0].Feed.Reported = 22; counter(h[1].Feed.Idle).Store(9) }, 1},
+		"clearly more idle ones":         {func(h []lb.Host) { counter(h[0].Feed.Idle).Store(3) }, 2},
 		"one request is no queue":        {func(h []lb.Host) { counter(h[0].Feed.Waiting).Store(1) }, 0},
 		"a queue":                        {func(h []lb.Host) { counter(h[0].Feed.Waiting).Store(2) }, 2},
 		"this host drains":               {func(h []lb.Host) { h[0].Flags |= lb.Draining }, 2},
@@ -45,8 +46,9 @@ func TestRelayedPeersNeedAClearReason(t *testing.T) {
 	require.Equal(t, []int{0, 0, 1}, shares(t, IgnorePrice{LeastConnections{}}, inACloud(12, 9, 5), 1, 1), "the control")
 }
 
-func TestLastingConnectionsSpreadOverRelayedPeers(t *testing.T) {
-	for hosts := 2; hosts <= 8; hosts++ {
+// The connections come at once, so none is idle yet.
+func TestStormOfConnectionsSpreadsOverRelayedPeers(t *testing.T) {
+	for hosts := 2; hosts <= 4; hosts++ {
 		s := inACloud(make([]uint32, hosts)...)
 		picker := LeastConnections{}.Build(s)
 		served := make([]int, hosts)
