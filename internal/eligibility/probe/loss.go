@@ -58,7 +58,16 @@ type lossMeter struct {
 	counted int // probes whose fate is known
 	lost    int // those of them that were lost
 	percent int // the loss as of the last decision; 0 until the path is found lossy
+
+	comparedAt time.Time // when its last comparison with other paths has ended
+	isBlamed   bool      // the loss is the path's own, and not that of this host's link
 }
+
+// A lossLog is told the loss in percent when the path to a peer, or ownLink, is blamed for it, and 0 when that is sound again.
+type lossLog func(peer string, percent int)
+
+// ownLink stands for this host's link in a lossLog.
+const ownLink = ""
 
 // A lossProbe is one probe of a measurement.
 type lossProbe struct {
@@ -108,8 +117,8 @@ func (p *pathTable) lossTo(peer string) int {
 }
 
 // measureLoss advances the measurements, and returns their next probes. While there are any, call it at each
-// measureInterval. It calls log when a path is found lossy, and with a loss of 0 when it is sound again.
-func (p *pathTable) measureLoss(now time.Time, log func(peer string, percent int)) (probes []probe) {
+// measureInterval.
+func (p *pathTable) measureLoss(now time.Time, log lossLog) (probes []probe) {
 	var due []*lossMeter
 	running := 0
 	for peer, m := range p.meters {
@@ -155,7 +164,7 @@ func (p *pathTable) startMeasurement(m *lossMeter, now time.Time) bool {
 }
 
 // evaluateLoss ends a measurement if it has a decision, or cannot get one now.
-func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log func(string, int)) {
+func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log lossLog) {
 	if hasDecision := m.settle(); !hasDecision {
 		if len(m.unsettled) >= maxUnsettled {
 			m.rest(now)
@@ -163,18 +172,16 @@ func (p *pathTable) evaluateLoss(peer string, m *lossMeter, now time.Time, log f
 		return
 	}
 	m.rest(now)
-	wasLossy := m.percent > 0
-	isLossy := m.detector.IsLossy()
-	if isLossy {
+	if m.detector.IsLossy() {
 		m.percent = max(100*m.lost/m.counted, 1)
 	} else {
 		delete(p.meters, peer)
 	}
-	if isLossy || wasLossy {
+	if m.percent > 0 { // the path is lossy, or has been
 		p.outdated = true
 	}
-	if isLossy != wasLossy {
-		log(peer, p.lossTo(peer))
+	if m.isBlamed && !m.detector.IsLossy() {
+		log(peer, 0)
 	}
 }
 
@@ -227,8 +234,11 @@ func (m *lossMeter) nextProbe(now time.Time) probe {
 	return m.path.newProbe(&c, now)
 }
 
-// handleLossReply records a reply if it belongs to a measurement.
+// handleLossReply records a reply if it belongs to a measurement or a comparison.
 func (p *pathTable) handleLossReply(h *header.Packet, now time.Time) {
+	if p.comparison != nil {
+		p.comparison.countReply(h.Ack - 1)
+	}
 	for _, m := range p.meters {
 		i := slices.IndexFunc(m.unsettled, func(q lossProbe) bool { return q.seq == h.Ack-1 })
 		if i < 0 {

@@ -12,7 +12,8 @@ import (
 const (
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
-	// lossyProbeFall replaces probeFall on a lossy path, which would otherwise break or change its mode by chance.
+	// lossyProbeFall replaces probeFall on a lossy path, and on all paths while this host's link may be lossy. They would
+	// otherwise break or change their modes by chance.
 	lossyProbeFall = 20
 	// baseMTU is the length of the probes that every working path carries (RFC 791; RFC 8899, section 5.1.2).
 	baseMTU = 576
@@ -88,7 +89,7 @@ func (p *pathTable) handleReply(h *header.Packet, now time.Time, log func(*probe
 // evaluatePath updates a path's state after a round of probes, or a reply.
 func (p *pathTable) evaluatePath(x *probedPath, log func(*probedPath)) {
 	fall := probeFall
-	if p.lossTo(x.key.peer) > 0 {
+	if p.lossTo(x.key.peer) > 0 || p.suspectsLink() {
 		fall = lossyProbeFall
 	}
 	for i := range x.candidates {

@@ -224,7 +224,7 @@ func TestLossIsNamedOnce(t *testing.T) {
 		"a host that does not respond": {lossTable{"a": {"b": 40}, "c": {"b": 50}}, []string{"b loses about 45 % of its packets on the paths to a, c,"}},
 		"a host and a path":            {lossTable{"a": {"b": 9, "c": 9, "d": 9, "e": 9}, "d": {"e": 20}}, []string{"a loses", "between d and e"}},
 		"between two sites":            {lossTable{"a": {"c": 9, "d": 9, "e": 9}, "b": {"c": 9, "d": 9, "e": 9}}, slices.Repeat([]string{"the path between"}, 6)},
-		"all paths":                    {lossTable{"a": {"b": 9, "c": 9}, "b": {"c": 9}}, []string{"a and b", "a and c", "b and c"}},
+		"all paths":                    {lossTable{"a": {"b": 9, "c": 9}, "b": {"c": 9}}, []string{"most paths of a, b, c lose"}},
 	} {
 		described := make(map[string]Description)
 		for host, byPeer := range tt.measured {

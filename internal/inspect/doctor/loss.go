@@ -46,16 +46,16 @@ func newLossTable(described map[string]Description) lossTable {
 	return t
 }
 
-// listBadLinks returns the hosts that stand out because most of their paths are lossy.
+// listBadLinks returns the hosts with several lossy paths, which are most of their paths.
 func (t lossTable) listBadLinks() (hosts []string) {
 	peers := len(t) - 1
 	for _, host := range slices.Sorted(maps.Keys(t)) {
-		if 2*len(t[host]) > peers {
+		if len(t[host]) > max(peers/2, 1) {
 			hosts = append(hosts, host)
 		}
 	}
-	if areMost := 2*len(hosts) > len(t); areMost {
-		return nil
+	if t.areMost(hosts) {
+		return hosts
 	}
 	// Two such hosts with a sound path between them share a site, whose link to the others is the bad one.
 	hasSoundNeighbour := func(a string) bool {
@@ -64,13 +64,20 @@ func (t lossTable) listBadLinks() (hosts []string) {
 	return slices.DeleteFunc(slices.Clone(hosts), hasSoundNeighbour)
 }
 
+func (t lossTable) areMost(hosts []string) bool { return 2*len(hosts) > len(t) }
+
 // JudgeLoss returns one finding for each host with a bad link, and one for each lossy path that no such host explains.
-// described has the hosts' descriptions, by ID.
+// If most hosts have bad links, they get a single finding. described has the hosts' descriptions, by ID.
 func JudgeLoss(described map[string]Description) []Finding {
 	const what = "packet loss"
 	var f findings
 	table := newLossTable(described)
 	badLinks := table.listBadLinks()
+	if table.areMost(badLinks) {
+		f.add(what, "", "bad", fmt.Sprintf("most paths of %s lose many packets, so the links of these hosts are probably full, "+
+			"or else one between them is: on each host, %s", joinSome(badLinks), eligibility.LinkAdvice))
+		return f.list
+	}
 	for _, host := range slices.Sorted(maps.Keys(table)) {
 		if slices.Contains(badLinks, host) {
 			f.add(what, "", "bad", describeBadLink(host, table[host]))
@@ -95,9 +102,8 @@ func describeBadLink(host string, lossByPeer map[string]int) string {
 		peers = append(peers, peer)
 		sum += percent
 	}
-	return fmt.Sprintf("%s loses about %d %% of its packets on the paths to %s, so new connections avoid it: "+
-		"look for errors and drops on its interface (ip -s link), for a bad cable or switch port, and for a flood or a full link there",
-		host, sum/len(peers), joinSome(peers))
+	return fmt.Sprintf("%s loses about %d %% of its packets on the paths to %s, so its own link is the likely cause: %s",
+		host, sum/len(peers), joinSome(peers), eligibility.LinkAdvice)
 }
 
 func describeLossyPath(host, peer string, percent int) string {

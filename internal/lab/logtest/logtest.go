@@ -16,7 +16,7 @@ import (
 const (
 	// Late matches the warnings about hosts that are late. A busy machine causes them in a healthy cluster, and timing must
 	// not decide a test, so clusters that run by the real clock expect them. Those with a simulated clock do not.
-	Late = "host-silent|path-broken|path-lossy|peers-unheard|seed-unheard|udp-blocked|" +
+	Late = "host-silent|path-broken|path-lossy|link-lossy|peers-unheard|seed-unheard|udp-blocked|" +
 		"cannot keep up|has not confirmed its report|does not respond to queries|deadline exceeded|" + Blocked
 	// Outage matches what follows when a test cuts off or kills a host.
 	Outage = Late + "|host-dead|address-taken|their entry host is gone|cannot announce|" + Redispatches
