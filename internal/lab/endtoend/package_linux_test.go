@@ -135,7 +135,7 @@ func (d *debian) files() (all []string) {
 // CAROM_DEBIAN is a folder with a minimal Debian with systemd, root, and two versions of the package, 1.deb and 2.deb.
 func TestPackage(t *testing.T) {
 	lab.Require(t)
-	folder := skip.Unset(t, "CAROM_DEBIAN", ".ci/run -all makes the packages, and runs this test")
+	folder := skip.Unset(t, "CAROM_DEBIAN", ".ci/run packages makes the packages, and runs this test")
 	t.Run("command", func(t *testing.T) { testPackagedCommand(t, folder) })
 	t.Run("embedder", func(t *testing.T) { testUnitOfEmbedder(t, filepath.Join(folder, "root")) })
 }
