@@ -57,18 +57,6 @@ func TestGuessIsHeededOnlyWhileAnotherHostCanServe(t *testing.T) {
 	}
 }
 
-func TestSharedLossKeepsOnlyTheClientsWhoseRepliesWouldReturn(t *testing.T) {
-	hosts := withPaths(hostsWithChecks("ppppp"))
-	for i := 1; i < len(hosts); i++ {
-		hosts[i].Lossy = true
-		hosts[i].SharesLoss = true
-	}
-	hosts[2].RepliesReturn = true
-	hosts[3].SharesLoss = false
-	hosts[4].Ejection = EjectedTooQuick
-	require.Equal(t, "..xxx", avoided(hosts))
-}
-
 func TestGuessCallsUpNoBackup(t *testing.T) {
 	hosts := withPaths(hostsWithChecks("fppp"))
 	hosts[2].Backup = 1

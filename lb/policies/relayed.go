@@ -31,7 +31,7 @@ const (
 	fewConns  = 12
 )
 
-// withRelayMargin wraps the Build of a policy that compares counts. Its pickers must be lb.QuotaPickers.
+// withRelayMargin wraps the Build of a policy that compares counts. Each of its pickers must be an lb.QuotaPicker.
 func withRelayMargin(build func(*lb.Snapshot) lb.Picker) func(*lb.Snapshot) lb.Picker {
 	return func(s *lb.Snapshot) lb.Picker {
 		c := candidatesOf(s)
@@ -68,7 +68,7 @@ func (p *relayMargin) LocalQuota() int {
 // room returns how many more clients this host keeps from its relayed peers at least, even if all of them wait.
 func (p *relayMargin) room() int {
 	// Among many hosts, one that has lost its lasting connections hardly lowers the others' shares. Only idle connections
-	// show that, since a host often has no download by chance.
+	// show that, since a host often has no download by chance. The margin is the wide one, since any peer may trip it.
 	idle := p.sum(idleConns)
 	for _, i := range p.peers {
 		n, isKnown := idleConns(&p.hosts[i])

@@ -51,7 +51,7 @@ func (j *Judge) Evaluate(s spec.Service, snap *lb.Snapshot, f *Facts, now time.T
 	history := j.historyOf(s.Name)
 	hosts := f.gatherEvidence(&s, snap)
 	j.forgetExplainedGuesses(s.Name, hosts)
-	j.addHandshakes(s.Name, hosts, now)
+	j.addHandshakes(s.Name, hosts)
 	history.cutoffs.Measure(hosts, now)
 	if self := snap.Self(); self >= 0 {
 		history.outliers.CompareWith(&hosts[self], hosts, now)

@@ -9,10 +9,12 @@ import (
 // This file tells the loss of one path from that of this host's own link. All probes cross that link, so when it is
 // full, every path is lossy. The measurements of loss.go cannot tell the two apart, since they end at different times.
 //
-// So a lossy path is blamed only after a comparison with a control group: the path and those to a few random peers get
-// the same number of probes, at the same moments. The comparison is repeated for as long as the path is lossy.
+// So a lossy path is blamed only after a comparison with a control group: the path and those to a few other peers get
+// the same number of probes, at the same moments. Paths that seem sound are preferred, so that bad peers do not excuse
+// each other. The comparison is repeated for as long as the path is lossy.
 //
-// Limit: a host with one peer has no control group, so it always blames the path.
+// Limit: a host with one peer has no control group, so it always blames the path. And comparisons take turns, so on a
+// full link, each peer gets one only every 8 s for each lossy path.
 
 const (
 	// comparedProbes is how many probes each path gets in a comparison. They are measureInterval apart.
@@ -97,10 +99,13 @@ func (p *pathTable) startComparison(now time.Time) *comparison {
 		return nil
 	}
 	c := &comparison{meter: next, series: []lossSeries{newLossSeries(next.path)}}
-	for key, x := range p.paths { // in random order
-		hasPeer := slices.ContainsFunc(c.series, func(s lossSeries) bool { return s.path.key.peer == key.peer })
-		if x.best != nil && !x.silent && !hasPeer && len(c.series) <= maxControls {
-			c.series = append(c.series, newLossSeries(x))
+	for _, mayBeLossy := range []bool{false, true} {
+		for key, x := range p.paths { // in random order
+			hasPeer := slices.ContainsFunc(c.series, func(s lossSeries) bool { return s.path.key.peer == key.peer })
+			isWanted := !hasPeer && (mayBeLossy || p.meters[key.peer] == nil)
+			if isWanted && x.best != nil && !x.silent && len(c.series) <= maxControls {
+				c.series = append(c.series, newLossSeries(x))
+			}
 		}
 	}
 	return c
@@ -121,6 +126,9 @@ func (p *pathTable) assignBlame(c *comparison, log lossLog) {
 	peer := m.path.key.peer
 	if p.meters[peer] != m {
 		return // the path has become sound meanwhile, or is gone
+	}
+	if slices.ContainsFunc(c.series, func(s lossSeries) bool { return s.path.silent }) {
+		return // an outage is no loss
 	}
 	lost, controls := c.series[0].unanswered, c.series[1:]
 	// With the upper median, the lossy path and those that lose at least usual are more than half of all.
@@ -155,7 +163,7 @@ func (p *pathTable) assignBlame(c *comparison, log lossLog) {
 // It does not wait until the path is found lossy, since a link that is far too full breaks paths sooner than that.
 func (p *pathTable) suspectsLink() bool {
 	for _, m := range p.meters {
-		if m.lost >= minLost && m.path.best != nil && !m.isBlamed {
+		if m.lost >= minLost && m.path.best != nil && !m.path.silent && !m.isBlamed {
 			return true
 		}
 	}

@@ -86,6 +86,7 @@ func TestWhoIsBlamedForLoss(t *testing.T) {
 		"one of two peers":            {[]int{30, 0}, "b", []string{"+b", "-b"}},
 		"one peer, and little else":   {[]int{30, 2, 2, 2, 2, 2, 2}, "b", []string{"+b", "-b"}},
 		"half of the peers":           {[]int{30, 70, 0, 0}, "bc", []string{"+b", "+c", "-b", "-c"}},
+		"another rack":                {[]int{30, 30, 30, 30, 0, 0, 0}, "bcde", []string{"+b", "+c", "+d", "+e", "-b", "-c", "-d", "-e"}},
 		"both peers":                  {[]int{30, 30}, "", []string{"+", "-"}},
 		"most peers":                  {[]int{30, 30, 0}, "", []string{"+", "-"}},
 		"a full link":                 {slices.Repeat([]int{15}, 7), "", []string{"+", "-"}},
