@@ -128,7 +128,7 @@ func setUpCommand(w *testbed) error {
 	w.processes = w.Routers
 	return w.startCommands(program, func(i int) *nodeRole {
 		weight := 100 * i // With 0, the entry host redirects all connections.
-		return &nodeRole{ID: w.Hosts[i].Name(), Addr: w.addr(w.Hosts[i]), Peers: w.peers(), Weight: &weight, Userspace: w.userspace}
+		return &nodeRole{ID: w.Hosts[i].Name(), Addr: w.Hosts[i].Addr4(), Peers: reportAddrs(w.Hosts), Weight: &weight, Userspace: w.userspace}
 	})
 }
 

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -23,16 +22,11 @@ import (
 // Hosts is nil while that host is powered off.
 type faultCluster struct {
 	cluster
-	o              *options
-	ports          []lab.Port    // by host
-	frontends      []netip.Addr  // by host
-	nodeAddrs      []netip.Addr  // by host
-	pins           string        // a BPF file system, with a folder for each host
-	firstIsRemoved atomic.Bool   // the first frontend is gone, so new connections dial the others
-	clockOffset    time.Duration // for routers that start now
-	maxFlows       int
-	containerCount int
-	servers        []faultServer // by host
+	o         *options
+	frontends []netip.Addr // by host
+	pins      string       // a BPF file system, with a folder for each host
+	maxFlows  int
+	servers   []faultServer // by host
 
 	sessions []*session
 	running  sync.WaitGroup
@@ -48,22 +42,11 @@ type faultCluster struct {
 // nothing is left behind.
 func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster, err error) {
 	c := &faultCluster{o: o, maxFlows: e.maxFlows, udpSchedule: newUDPSchedule(o.pause)}
-	family := 0
-	if o.ipv6 || e.ipv6 {
-		family = 1
-	}
-	for i := range cmp.Or(e.hosts, 4) {
-		p, nodePort := port(0, i+1), port(0, i+1)
-		if e.separateNodeAddrs {
-			nodePort = port(1, i+1)
-			p.Addrs = append(p.Addrs, nodePort.Addrs...)
-		}
-		c.ports = append(c.ports, p)
-		c.frontends = append(c.frontends, p.Addrs[family].Addr())
-		c.nodeAddrs = append(c.nodeAddrs, nodePort.Addrs[family].Addr())
-	}
-	if c.cluster, err = newCluster(ctx, launch.Config{Hosts: len(c.ports), Port: func(i int) lab.Port { return c.ports[i] }}); err != nil {
+	if c.cluster, err = newCluster(ctx, launch.Config{Hosts: cmp.Or(e.hosts, 4)}); err != nil {
 		return nil, err
+	}
+	for _, h := range c.Hosts {
+		c.frontends = append(c.frontends, h.Addr4())
 	}
 	c.servers = make([]faultServer, len(c.Hosts))
 	if err := c.start(); err != nil {
@@ -118,38 +101,21 @@ const nginxUpstreamPort = 8080
 
 // A faultServer is the server of a host.
 type faultServer struct {
-	host    *lab.Host // that host, or a container on it
 	process *launch.Child
 	nginx   *launch.Child // nil unless nginx is installed
 }
 
-// startServer starts the i-th host's server, in a new container if the options say so.
+// startServer starts the i-th server, behind nginx if that is installed.
 func (c *faultCluster) startServer(i int) (err error) {
-	h := c.Hosts[i]
-	if c.o.containers {
-		c.containerCount++
-		h, err = c.AddContainer(h, fmt.Sprintf("%s-%d", h.Name(), c.containerCount),
-			lab.PublishedPort{Network: "tcp", Port: httpPort, To: httpPort}, lab.PublishedPort{Network: "tcp", Port: bulkPort, To: bulkPort},
-			lab.PublishedPort{Network: "udp", Port: udpPort, To: udpPort})
-		if err != nil {
-			return err
-		}
-	}
-	c.servers[i].host = h
-	return c.startServerProcesses(i)
-}
-
-// startServerProcesses starts the i-th server where it belongs, behind nginx if that is installed.
-func (c *faultCluster) startServerProcesses(i int) (err error) {
 	s := &c.servers[i]
 	if checkInstalled("nginx") != nil {
-		s.process, err = c.Start(s.host, &serverRole{Name: serverName(i), Web: httpPort, UDPSessions: true})
+		s.process, err = c.Start(c.Hosts[i], &serverRole{Name: serverName(i), Web: httpPort, UDPSessions: true})
 		return err
 	}
-	if s.process, err = c.Start(s.host, &serverRole{Name: serverName(i), Web: nginxUpstreamPort, UDPSessions: true}); err != nil {
+	if s.process, err = c.Start(c.Hosts[i], &serverRole{Name: serverName(i), Web: nginxUpstreamPort, UDPSessions: true}); err != nil {
 		return err
 	}
-	s.nginx, err = c.StartNginx(s.host, launch.NginxHTTP(fmt.Sprintf(`
+	s.nginx, err = c.StartNginx(c.Hosts[i], launch.NginxHTTP(fmt.Sprintf(`
 		keepalive_timeout 1h;
 		keepalive_requests 1000000;
 		location / {
@@ -165,13 +131,13 @@ func (c *faultCluster) startServerProcesses(i int) (err error) {
 // router returns the role of the i-th host's router.
 func (c *faultCluster) router(i int) *nodeRole {
 	r := &nodeRole{
-		ID: c.Hosts[i].Name(), Addr: c.nodeAddrs[i], Frontends: c.frontends[i : i+1], Policy: "rr",
-		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip, LogsWarnings: true, MaxFlows: c.maxFlows,
+		ID: c.Hosts[i].Name(), Addr: c.frontends[i], Frontends: c.frontends[i : i+1], Policy: "rr",
+		Pin: c.pinDir(i), LogsWarnings: true, MaxFlows: c.maxFlows,
 	}
 	if c.o.userspace {
 		r.Userspace = &userspaceRouter{}
 	}
-	for _, a := range c.nodeAddrs {
+	for _, a := range c.frontends {
 		r.Peers = append(r.Peers, netip.AddrPortFrom(a, reports.DefaultPort))
 	}
 	return r
@@ -220,7 +186,7 @@ func (c *faultCluster) powerOff(i int) error {
 // powerOn boots the i-th host again, but starts neither server nor router. Before its network is up it gets a
 // guard, so that it resets no unknown connections until its router runs.
 func (c *faultCluster) powerOn(i int) (err error) {
-	p := c.ports[i]
+	p := port(0, i+1)
 	p.Unplugged = true
 	if c.Hosts[i], err = c.AddHost(fmt.Sprint("h", i+1), p); err != nil {
 		return err
@@ -271,7 +237,7 @@ func servedBy(i int) lossRule {
 // frontendFor returns the address for the i-th connection. Three of four dial the first host. If there are more
 // than two hosts, none dial the last one, which only serves.
 func (c *faultCluster) frontendFor(i int) netip.Addr {
-	if i%4 < 3 && !c.firstIsRemoved.Load() {
+	if i%4 < 3 {
 		return c.frontends[0]
 	}
 	others := c.frontends[1:max(2, len(c.frontends)-1)]

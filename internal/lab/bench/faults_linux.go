@@ -59,9 +59,6 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	if err != nil {
 		return nil, err
 	}
-	if o.userspace && o.events == "" {
-		chosen = slices.DeleteFunc(chosen, func(e event) bool { return e.needsBPF })
-	}
 	connections, after := 500, 15*time.Second
 	if o.short {
 		connections, after = 60, 2*time.Second
@@ -159,17 +156,17 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	f.Parked = len(parked)
-	errs := f.countSessions(slices.Concat(c.sessions, parked), e.removesAddress)
+	errs := f.countSessions(slices.Concat(c.sessions, parked))
 	logProgress("%s: errors of connections %v", e.name, errs)
 	// The servers of broken connections may still count them. The UDP sessions go on meanwhile, so that their
 	// pauses cost little extra time.
 	if f.Broken+f.Hung == 0 {
 		ended := time.Now()
-		err = c.checkRecovery(e)
+		err = c.checkRecovery()
 		logProgress("%s: checked the recovery in %.0f s, error %v", e.name, time.Since(ended).Seconds(), err)
 	}
-	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit, e.removesAddress)
-	losses := f.countUDPSessions(c.udpClients, e.removesAddress)
+	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit)
+	losses := f.countUDPSessions(c.udpClients)
 	if e.forbidsTakeover {
 		err = errors.Join(err, c.checkNoTakeover())
 	}
@@ -349,19 +346,15 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 }
 
 // countSessions counts the results of the sessions, and returns how often each error occurred. Sessions of dead
-// hosts, and those that cross a cut, must be reset. Those of a removed address may end in any way, but must get no
-// wrong bytes.
-func (f *faultResult) countSessions(sessions []*session, removed bool) map[string]int {
+// hosts, and those that cross a cut, must be reset.
+func (f *faultResult) countSessions(sessions []*session) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
 		isLost := !s.lostAt.IsZero()
-		isExcused := isLost && removed
 		if !isLost {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
 		switch {
-		case isExcused && !errors.Is(s.err, errWrongBytes):
-			f.Expected++
 		case s.stuck || s.err != nil && isTimeout(s.err):
 			f.Hung++
 		case isLost && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):

@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"net/netip"
 	"os"
 	"slices"
 	"syscall"
@@ -13,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // Without an event nothing may break, and afterwards nothing is left.
@@ -45,8 +43,8 @@ func TestSelectEvents(t *testing.T) {
 		return names
 	}
 	require.Len(t, names("", false), len(events))
-	require.NotContains(t, names("", true), "away")
-	require.Equal(t, []string{"kill", "away"}, names("away, kill", true))
+	require.NotContains(t, names("", true), "stop")
+	require.Equal(t, []string{"kill", "stop"}, names("stop, kill", true))
 	_, err := selectEvents("kill,quake", false)
 	require.ErrorContains(t, err, `no event "quake": choose from none, reload, deploy, kill`)
 }
@@ -95,14 +93,10 @@ func TestFaultCounts(t *testing.T) {
 		{cmd: cmdEcho, server: '2', lostAt: death, err: errWrongBytes},
 		{cmd: cmdEcho, server: '2', lostAt: death, stuck: true},
 	}
-	errs := f.countSessions(sessions, false)
+	errs := f.countSessions(sessions)
 	require.Equal(t, faultResult{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
 	require.Equal(t, 2, errs["'e' of '1': connection reset by peer"])
 	require.Equal(t, 1, errs["'D' of '1': wrong bytes"])
-
-	f = faultResult{}
-	f.countSessions(sessions, true)
-	require.Equal(t, faultResult{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
 }
 
 // A silent connection may look sound although it is not. Here the server's sockets vanish without a word.
@@ -120,34 +114,10 @@ func TestParkedConnectionsAreChecked(t *testing.T) {
 	parked, err := c.checkParked()
 	require.NoError(t, err)
 	var f faultResult
-	f.countSessions(parked, false)
+	f.countSessions(parked)
 	lost := slices.DeleteFunc(parked, func(s *session) bool { return s.server != serverName(1) })
 	require.NotEmpty(t, lost)
 	require.Equal(t, faultResult{Broken: len(lost)}, f)
-}
-
-type sentReport struct {
-	reports.PacketConn
-	b []byte
-}
-
-func (s *sentReport) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
-	s.b = b
-	return len(b), nil
-}
-
-func TestReportsOfAClockAhead(t *testing.T) {
-	keys, err := reports.NewKeyring(clusterKey)
-	require.NoError(t, err)
-	report := reports.Report{ID: "h1", Incarnation: 7, Seq: 1}
-	b, err := report.Append(nil, keys)
-	require.NoError(t, err)
-	var sent sentReport
-	_, err = (&skewedConn{&sent, time.Hour, keys}).WriteToUDPAddrPort(b, netip.AddrPort{})
-	require.NoError(t, err)
-	got, err := reports.ParseReport(sent.b, keys)
-	require.NoError(t, err)
-	require.EqualValues(t, 7+time.Hour, got.Incarnation)
 }
 
 func TestSteadyBytesAreChecked(t *testing.T) {

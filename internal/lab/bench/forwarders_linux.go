@@ -25,8 +25,6 @@ type forwarder struct {
 	pairsOnly bool
 	// routed puts a gateway in front of the server.
 	routed bool
-	// ipv6 makes the client and the hosts use IPv6.
-	ipv6 bool
 	// maxConnections is the limit of its routers' TCP service, or 0.
 	maxConnections int
 	// program is another build of this program that runs its routers.
@@ -76,42 +74,34 @@ func checkInstalled(program string) error {
 }
 
 func setUpDirect(w *testbed) error {
-	w.target = w.addr(w.server)
+	w.target = w.server.Addr4()
 	return nil
 }
 
 // setUpOneHop makes the entry host an ordinary router for the client's packets, and the server replies
 // directly. These are the paths of a redirected connection, without any balancer.
 func setUpOneHop(w *testbed) error {
-	w.target = w.addr(w.server)
+	w.target = w.server.Addr4()
 	return w.routeThroughEntry(w.client, w.server)
 }
 
 // routeThroughEntry routes the packets from one host to another through the entry host.
 func (w *testbed) routeThroughEntry(from, to *lab.Host) error {
-	err := from.AddRoute(netip.PrefixFrom(w.addr(to), w.addr(to).BitLen()), w.addr(w.entry))
-	if !w.ipv6 {
-		return errors.Join(err, w.entry.SetSysctl("net.ipv4.ip_forward", "1"))
-	}
-	// A router of IPv6 always sends redirects, and these would remove the hop.
-	return errors.Join(err, w.entry.SetSysctl("net.ipv6.conf.all.forwarding", "1"), from.SetSysctl("net.ipv6.conf.eth0.accept_redirects", "0"))
+	err := from.AddRoute(netip.PrefixFrom(to.Addr4(), to.Addr4().BitLen()), w.entry.Addr4())
+	return errors.Join(err, w.entry.SetSysctl("net.ipv4.ip_forward", "1"))
 }
 
 func setUpDNAT(w *testbed) error {
 	if err := w.routeThroughEntry(w.server, w.client); err != nil {
 		return err
 	}
-	family := "ip"
-	if w.ipv6 {
-		family = "ip6"
-	}
-	rules := fmt.Sprintf(`table %[6]s bench {
+	rules := fmt.Sprintf(`table ip bench {
 	chain prerouting {
 		type nat hook prerouting priority dstnat;
-		%[6]s daddr %[1]v tcp dport %[2]d-%[3]d dnat to %[5]v
-		%[6]s daddr %[1]v udp dport %[4]d dnat to %[5]v
+		ip daddr %[1]v tcp dport %[2]d-%[3]d dnat to %[5]v
+		ip daddr %[1]v udp dport %[4]d dnat to %[5]v
 	}
-}`, w.addr(w.entry), httpPort, bulkPort, udpPort, w.addr(w.server), family)
+}`, w.entry.Addr4(), httpPort, bulkPort, udpPort, w.server.Addr4())
 	cmd := exec.Command("nft", "-f", "-")
 	cmd.Stdin = strings.NewReader(rules)
 	_, err := w.entry.Run(cmd)
@@ -135,11 +125,9 @@ defaults
 	timeout server 1h
 listen requests
 	bind :%[1]d
-	bind :::%[1]d v6only
 	server s %[3]v:%[1]d
 listen transfers
 	bind :%[2]d
-	bind :::%[2]d v6only
 	server s %[3]v:%[2]d
 	%[4]s
 `
@@ -147,7 +135,7 @@ listen transfers
 // setUpHAProxy returns a function that starts HAProxy. The options apply to the port of the transfers.
 func setUpHAProxy(options string) func(*testbed) error {
 	return func(w *testbed) error {
-		proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(haproxyConfig, httpPort, bulkPort, w.addr(w.server), options))
+		proxy, err := w.StartHAProxy(w.entry, fmt.Sprintf(haproxyConfig, httpPort, bulkPort, w.server.Addr4(), options))
 		w.processes = []*launch.Child{proxy}
 		return err
 	}
@@ -172,7 +160,7 @@ func (w *testbed) reloadHAProxy() error {
 }
 
 func setUpProxy(w *testbed) error {
-	_, err := w.Start(w.entry, &proxyRole{To: w.addr(w.server).String()})
+	_, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
 	return err
 }
 
@@ -181,7 +169,7 @@ func setUpRedirect(w *testbed) error {
 	w.processes = w.Routers
 	return w.StartRouters(func(i int) launch.Role {
 		return &nodeRole{
-			ID: w.Hosts[i].Name(), Addr: w.addr(w.Hosts[i]), Peers: w.peers(), Userspace: w.userspace,
+			ID: w.Hosts[i].Name(), Addr: w.Hosts[i].Addr4(), Peers: reportAddrs(w.Hosts), Userspace: w.userspace,
 			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil, MaxConnections: w.maxConnections,
 		}
 	})
@@ -198,7 +186,7 @@ func setUpLocal(w *testbed) error {
 	if _, err := w.Start(w.entry, &serverRole{Name: w.servingName()}); err != nil {
 		return err
 	}
-	r := &nodeRole{ID: w.entry.Name(), Addr: w.addr(w.entry), Peers: w.peers()[:1], Userspace: w.userspace, MaxConnections: w.maxConnections}
+	r := &nodeRole{ID: w.entry.Name(), Addr: w.entry.Addr4(), Peers: reportAddrs(w.Hosts)[:1], Userspace: w.userspace, MaxConnections: w.maxConnections}
 	if err := w.StartRouter(0, r); err != nil {
 		return err
 	}

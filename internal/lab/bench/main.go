@@ -63,8 +63,7 @@ type options struct {
 	parked                int
 	events                string
 	pause                 time.Duration
-	ipv6, short           bool
-	gossip, containers    bool
+	short                 bool
 	userspace             bool
 	json                  string
 }
@@ -115,9 +114,6 @@ func parseOptions() *options {
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+
 		"For -links, how many clusters of eight hosts without routers do (default 3); a router doubles a cluster's cost, or triples it in user space")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
-	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for -lab, the faults and -million")
-	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
-	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
 	flag.Func("datapath", "for the faults, -million, -idle and -bindings, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")

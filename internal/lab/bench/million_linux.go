@@ -82,7 +82,7 @@ func (m *millionRun) judge(what string, value, most float64) {
 func (m *millionRun) openCrowd(connections int) error {
 	began := time.Now()
 	for opened := 0; opened < connections; opened += crowdPerProcess {
-		from, err := m.addClientAddr(firstParkingNumber+opened/parkedPerAddr, m.o.ipv6)
+		from, err := m.addClientAddr(firstParkingNumber + opened/parkedPerAddr)
 		if err != nil {
 			return err
 		}

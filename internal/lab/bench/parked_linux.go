@@ -44,7 +44,7 @@ func (c *cluster) park(all parkingRole) (children []*launch.Child, err error) {
 		part.To = to
 		// The measurements need the ports of the client's first address.
 		number := firstParkingNumber + len(children)*parkedPerProcess/parkedPerAddr
-		if part.From, err = c.addClientAddr(number, to[0].Is6()); err != nil {
+		if part.From, err = c.addClientAddr(number); err != nil {
 			return nil, err
 		}
 		child, err := c.Start(c.client, &part)
@@ -57,14 +57,9 @@ func (c *cluster) park(all parkingRole) (children []*launch.Child, err error) {
 }
 
 // addClientAddr gives the client the address with a number. Only sockets that are bound to that address use it.
-func (c *cluster) addClientAddr(number int, ipv6 bool) (netip.Addr, error) {
+func (c *cluster) addClientAddr(number int) (netip.Addr, error) {
 	prefix := port(0, number).Addrs[0]
-	args := []string{"address", "replace", "dev", "eth0"}
-	if ipv6 {
-		prefix = port(0, number).Addrs[1]
-		args = append(args, "nodad", "preferred_lft", "0")
-	}
-	_, err := c.client.Run(exec.Command("ip", append(args, prefix.String())...))
+	_, err := c.client.Run(exec.Command("ip", "address", "replace", "dev", "eth0", prefix.String()))
 	return prefix.Addr(), err
 }
 

@@ -32,10 +32,10 @@ func reportSummariesOnSignal(ctx context.Context, n *node.Node) {
 }
 
 // checkRecovery returns an error unless the cluster is as good as new after an event. The sessions must have ended.
-func (c *faultCluster) checkRecovery(e *event) error {
+func (c *faultCluster) checkRecovery() error {
 	var live []int
 	for i, h := range c.Hosts {
-		if h != nil && (i > 0 || !e.removesAddress) {
+		if h != nil {
 			live = append(live, i)
 			if err := c.Routers[i].Signal(syscall.SIGUSR1); err != nil {
 				return err
@@ -54,9 +54,6 @@ func (c *faultCluster) checkRecovery(e *event) error {
 		if err := c.client.AwaitReset(netip.AddrPortFrom(c.frontends[i], bulkPort), recoveryLimit); err != nil {
 			return err
 		}
-	}
-	if e.removesAddress {
-		return nil // servers are not told about the connections of a removed address
 	}
 	return c.awaitSummaries(live, "counts no connection", func(_ int, v launch.Summary) bool { return v.Conns == 0 })
 }

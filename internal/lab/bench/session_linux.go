@@ -30,7 +30,7 @@ type session struct {
 	conn   *net.TCPConn
 	cmd    byte               // its command for the server
 	server byte               // the name of its server
-	lostAt time.Time          // when its server or its address went away, if at all
+	lostAt time.Time          // when its server went away, if at all
 	stuck  bool               // it had not continued when it was told to end
 	stop   context.CancelFunc // makes it end normally
 	ended  chan struct{}      // closed when it has ended

@@ -13,7 +13,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A testbed is a network with a client, an entry host and a server, and one forwarder. All testbeds of a
@@ -44,7 +43,7 @@ func newTestbed(ctx context.Context, f forwarder) (*testbed, error) {
 		return nil, err
 	}
 	w := &testbed{cluster: c, forwarder: f, entry: c.Hosts[0], server: c.Hosts[1], serving: c.Hosts[1]}
-	w.target = w.addr(w.entry)
+	w.target = w.entry.Addr4()
 	if err := w.build(); err != nil {
 		return nil, errors.Join(fmt.Errorf("%s: %w", f.name, err), w.Close())
 	}
@@ -94,19 +93,6 @@ func (w *testbed) keepOpen(connections int) error {
 		connections -= n
 	}
 	return park(connections)
-}
-
-// addr returns a host's address of the testbed's family.
-func (w *testbed) addr(h *lab.Host) netip.Addr {
-	if w.ipv6 {
-		return h.Addr6()
-	}
-	return h.Addr4()
-}
-
-// peers returns the addresses at which the routers of the entry host and of the server receive load reports.
-func (w *testbed) peers() []netip.AddrPort {
-	return []netip.AddrPort{netip.AddrPortFrom(w.addr(w.entry), reports.DefaultPort), netip.AddrPortFrom(w.addr(w.server), reports.DefaultPort)}
 }
 
 // servingName returns the name of the server that has to serve the client.

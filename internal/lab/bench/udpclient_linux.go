@@ -57,7 +57,7 @@ type udpClient struct {
 
 	mu       sync.Mutex
 	server   byte          // the name of the session's server
-	lostAt   time.Time     // when the session's host or address went away, if at all
+	lostAt   time.Time     // when the session's host went away, if at all
 	moveTime time.Duration // how long the client then had to send until a server replied
 
 	// This is for a limit that FAULTS.md states.
@@ -213,13 +213,4 @@ func (u *udpClient) isLossExpected() bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return !u.lostAt.IsZero()
-}
-
-// giveUpIfDoomed holds the lock, so that the client cannot replace its session in the same moment.
-func (u *udpClient) giveUpIfDoomed() {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if !u.lostAt.IsZero() {
-		u.giveUp()
-	}
 }

@@ -82,16 +82,10 @@ func (c *faultCluster) awaitSync(host int) error {
 }
 
 // finishUDPSessions waits until each session has ended its pause and proved that it lives, at most for limit.
-// If the event has removed an address, it does not wait for the sessions that depend on that.
-func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration, removed bool) {
+func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration) {
 	close(s.finishing)
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	if removed {
-		for _, u := range clients {
-			u.giveUpIfDoomed()
-		}
-	}
 	for _, u := range clients {
 		waitFor(ctx, u.ended)
 	}
@@ -109,19 +103,16 @@ func stopUDPClients(clients []*udpClient) {
 }
 
 // countUDPSessions counts the results of clients that have ended, and describes the losses by pattern. The
-// clients of a dead host must have found another server. Those of a removed address need not.
-func (f *faultResult) countUDPSessions(clients []*udpClient, removed bool) map[string][]string {
+// clients of a dead host must have found another server.
+func (f *faultResult) countUDPSessions(clients []*udpClient) map[string][]string {
 	losses := map[string][]string{}
 	for _, u := range clients {
 		f.UDPSessions++
 		if u.redirected {
 			f.UDPRedirected++
 		}
-		if !removed {
-			f.UDPMove = max(f.UDPMove, u.moveTime.Seconds())
-		}
-		isExcused := removed && u.isLossExpected()
-		isLost := u.err != nil && !isExcused
+		f.UDPMove = max(f.UDPMove, u.moveTime.Seconds())
+		isLost := u.err != nil
 		wasMoved := u.isCutOff && errors.Is(u.err, errRefused) // no limit excuses a session that gets no reply at all
 		switch {
 		case isLost && wasMoved:

@@ -81,7 +81,6 @@ func TestUDPLosses(t *testing.T) {
 	for name, c := range map[string]struct {
 		route     testRoute
 		firstDies bool
-		isRemoved bool // it is the first server's address that goes away, not its host
 		isCutOff  bool
 		lost      int // of one session of each pattern
 		limited   int
@@ -97,7 +96,6 @@ func TestUDPLosses(t *testing.T) {
 		"flows expire after 50 s":             {route: forgetsAfter(50 * s), lost: 2},
 		"a cutoff moves the flows":            {route: during(s, never, '2'), isCutOff: true, limited: 5},
 		"no more replies after a cutoff":      {route: during(s, never, 0), isCutOff: true, lost: 5},
-		"the address is removed":              {route: during(s, never, 0), firstDies: true, isRemoved: true},
 		"the host dies, and no flow moves":    {route: during(s, never, 0), firstDies: true, lost: 5},
 		"the host dies, and flows move late":  {route: movesAfter(9 * s), firstDies: true, move: 9},
 		"the host dies, and flows move":       {route: during(s, never, '2'), firstDies: true},
@@ -121,9 +119,9 @@ func TestUDPLosses(t *testing.T) {
 				time.Sleep(testEventEnd)
 				close(schedule.eventOver)
 				time.Sleep(testFinish - testEventEnd)
-				finishUDPSessions(clients, schedule, progressLimit, c.isRemoved)
+				finishUDPSessions(clients, schedule, progressLimit)
 				var f faultResult
-				losses := f.countUDPSessions(clients, c.isRemoved)
+				losses := f.countUDPSessions(clients)
 				require.Equal(t, faultResult{UDPSessions: 5, UDPRedirected: 2, UDPLost: c.lost, UDPLimited: c.limited, UDPMove: c.move}, f, losses)
 			})
 		})
@@ -139,7 +137,7 @@ func TestUDPPausesOutlastTheFinish(t *testing.T) {
 		u := &udpClient{udpPattern: udpPattern{firstRequests: 1, pauses: true}, conn: near}
 		require.NoError(t, u.open(t.Context()))
 		u.start(t.Context(), schedule)
-		finishUDPSessions([]*udpClient{u}, schedule, testPause+progressLimit, false)
+		finishUDPSessions([]*udpClient{u}, schedule, testPause+progressLimit)
 		require.ErrorIs(t, u.err, errRefused)
 	})
 }
