@@ -115,23 +115,6 @@ func countPaths(status *inspect.Cluster, u *userspaceRouter) (n int) {
 	return n
 }
 
-// setUpCommand builds the command carom, and runs it on both hosts.
-func setUpCommand(w *testbed) error {
-	dir, err := w.TempDir()
-	if err != nil {
-		return err
-	}
-	program, err := buildExample(w.Context(), dir, commandExample)
-	if err != nil {
-		return err
-	}
-	w.processes = w.Routers
-	return w.startCommands(program, func(i int) *nodeRole {
-		weight := 100 * i // With 0, the entry host redirects all connections.
-		return &nodeRole{ID: w.Hosts[i].Name(), Addr: w.Hosts[i].Addr4(), Peers: reportAddrs(w.Hosts), Weight: &weight, Userspace: w.userspace}
-	})
-}
-
 // runBareEngine runs a router that is made of carom's parts, as examples/router is. Its process must end afterwards.
 func runBareEngine(ctx context.Context, cfg node.Config) error {
 	addrs := []netip.Addr{cfg.Addr}

@@ -7,7 +7,6 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -58,7 +57,6 @@ var forwarders = slices.Concat([]forwarder{
 	{name: nftables, needs: "nft", setUp: setUpDNAT},
 	{name: haproxy, needs: "haproxy", setUp: setUpHAProxy(""), noUDP: true},
 	{name: haproxySplicing, needs: "haproxy", setUp: setUpHAProxy(spliceOptions), noUDP: true},
-	{name: "Go io.Copy", setUp: setUpProxy, noUDP: true},
 	{name: caromL2, setUp: setUpRedirect},
 	{name: caromLocal, setUp: setUpLocal},
 	{name: directRouted, setUp: setUpDirect, routed: true, pairsOnly: true},
@@ -111,10 +109,6 @@ func setUpDNAT(w *testbed) error {
 // spliceOptions make HAProxy splice. By default it copies, and its option splice-auto gains much less.
 const spliceOptions = "option splice-request\noption splice-response"
 
-// haproxyParked is how many parked connections one HAProxy takes. It has two files for each, and a process may often
-// have only 20,000. The rest of maxconn is for the measurements.
-const haproxyParked = 7500
-
 const haproxyConfig = `global
 	maxconn 8000
 	maxpipes 500
@@ -142,27 +136,6 @@ func setUpHAProxy(options string) func(*testbed) error {
 }
 
 func (f *forwarder) isHAProxy() bool { return f.needs == "haproxy" }
-
-// reloadHAProxy starts another HAProxy. The old one keeps its connections, and accepts no more.
-func (w *testbed) reloadHAProxy() error {
-	if err := w.processes[0].Signal(syscall.SIGUSR1); err != nil {
-		return err
-	}
-	if err := w.Await(launch.StartTimeout, func() error {
-		if _, err := w.callServer(w.client, w.target, cmdName, 1); !errors.Is(err, syscall.ECONNREFUSED) {
-			return errors.New("the old HAProxy still listens")
-		}
-		return nil
-	}); err != nil {
-		return err
-	}
-	return errors.Join(w.setUp(w), w.awaitServer())
-}
-
-func setUpProxy(w *testbed) error {
-	_, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
-	return err
-}
 
 // setUpRedirect starts two routers. The entry host redirects all connections to the server's host.
 func setUpRedirect(w *testbed) error {

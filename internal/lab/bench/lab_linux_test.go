@@ -86,7 +86,7 @@ echo 'Requests/sec: 1000'
 
 func TestLabMeasuresMaps(t *testing.T) {
 	lab.Require(t)
-	r, err := runLab(t.Context(), &options{only: "maps", connections: 1, forwarders: []string{caromL2}})
+	r, err := runLab(t.Context(), &options{only: "maps", forwarders: []string{caromL2}})
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
 	require.Len(t, r.Tables[0].samples(rowMapsEntry, "carom"), 1)

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// unreachedLimit is a Service.MaxConnections that the measurements do not reach, apart from their parked connections.
+// unreachedLimit is a Service.MaxConnections that the measurements do not reach.
 const unreachedLimit = 1000
 
 // withLimit returns the name of a forwarder's copy whose servers have unreachedLimit.

@@ -100,15 +100,15 @@ func parseOptions() *options {
 	flag.IntVar(&o.bindings, "bindings", 0, "measure what this many bound clients cost each router, while 200 new ones come in a second")
 	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
 	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
-	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, udplong, httpold, 10kb, 1gb (the last four run only if named); "+
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, 10kb (which runs only if named); "+
 		"for -links, -policy and -web, the rows whose names match this regular expression")
-	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2', 'bare engine, L2' or 'command, L2' (which is built from the current folder's module); "+
+	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2' or 'bare engine, L2'; "+
 		"for -policy, 'BPF', 'user space', 'command, BPF' or 'command, user space'; for -links, a column of carom; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
 	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; -lab and -policy compare its routers with those of this one")
-	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), of -million (1,000,000), or that stay open during -lab (none)")
+	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak (default 10,000,000), of each fault (500), of -memory (100,000), or of -million (1,000,000)")
 	flag.IntVar(&o.parked, "parked", 0, "number of further connections that are silent during each fault, and are checked after it")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated: "+eventNames())
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+

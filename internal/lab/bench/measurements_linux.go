@@ -21,8 +21,6 @@ type measurement struct {
 	wrk  bool // needs the program wrk
 	// onRequest says that the measurement runs only if -only names it.
 	onRequest bool
-	// prepare is called for each testbed before anything is measured. It may be nil.
-	prepare func(*testbed) error
 }
 
 // The rows of the table.
@@ -32,10 +30,7 @@ const (
 	rowUpload1G    = "TCP upload at 1 Gbit/s, Gbit/s"
 	rowUploadCPU   = "TCP upload at 1 Gbit/s, CPU s per GB"
 	rowUDP         = "UDP, 64 bytes, kpps"
-	rowUDPFits     = "UDP, 1,400 bytes, kpps"
-	rowUDPTooLong  = "UDP, 1,500 bytes, kpps"
 	rowHTTP        = "HTTP, keep-alive, requests/s"
-	rowHTTPOld     = "HTTP, connections older than 30 s, requests/s"
 	rowHTTPErrors  = "HTTP, keep-alive, errors per 1,000 requests"
 	rowHTTPCPU     = "CPU s per 1,000 keep-alive requests"
 	rowHTTPConn    = "HTTP, one connection per request, requests/s"
@@ -44,8 +39,6 @@ const (
 	rowSmall       = "download of 10 kB, a connection each, transfers/s"
 	rowSmallErrors = "download of 10 kB, errors per 1,000"
 	rowSmallCPU    = "CPU s per 1,000 downloads of 10 kB"
-	rowLargeUp     = "upload of 1 GB, one connection, Gbit/s"
-	rowLargeDown   = "download of 1 GB, one connection, Gbit/s"
 	rowP50         = "round trip of a byte, p50, µs"
 	rowP99         = "round trip of a byte, p99, µs"
 )
@@ -60,13 +53,10 @@ var measurements = []measurement{
 	{name: "upload", rows: []string{rowUpload}, run: measureTransfer("upload")},
 	{name: "download", rows: []string{rowDownload}, run: measureTransfer("download")},
 	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit},
-	{name: "udp", rows: []string{rowUDP}, run: measureUDP(64), udp: true},
-	{name: "udplong", rows: []string{rowUDPFits, rowUDPTooLong}, run: measureUDP(1400, 1500), udp: true, onRequest: true},
+	{name: "udp", rows: []string{rowUDP}, run: measureUDP, udp: true},
 	{name: "http", rows: []string{rowHTTP, rowHTTPErrors, rowHTTPCPU}, run: measureHTTP(), wrk: true},
-	{name: "httpold", rows: []string{rowHTTPOld}, prepare: (*testbed).dialOldConns, run: measureOldConns, onRequest: true},
 	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureHTTP(closeHeader), wrk: true},
 	{name: "10kb", rows: []string{rowSmall, rowSmallErrors, rowSmallCPU}, run: measureHTTP(smallHeader), wrk: true, onRequest: true},
-	{name: "1gb", rows: []string{rowLargeUp, rowLargeDown}, run: measureLargeTransfers, onRequest: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
 }
 
@@ -95,19 +85,6 @@ func measureTransfer(direction string) func(*testbed, float64) ([]float64, error
 	}
 }
 
-// measureLargeTransfers measures one upload and one download. They end by their size, and not by the clock.
-func measureLargeTransfers(w *testbed, _ float64) (rates []float64, err error) {
-	const patience = 60 // seconds
-	for _, direction := range []string{"upload", "download"} {
-		gbits, _, err := w.transfer(clientRole{Action: direction, Conns: 1, Bytes: largeTransfer, Seconds: patience})
-		if err != nil {
-			return nil, err
-		}
-		rates = append(rates, gbits)
-	}
-	return rates, nil
-}
-
 // measureGigabit measures an upload over a link of 1 Gbit/s, and the processor time of the whole machine,
 // including client and server.
 func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
@@ -128,23 +105,8 @@ func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
 	return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
 }
 
-// measureUDP measures the rate of datagrams for each length of their IP packets. The tunnel carries 1,400 bytes in one
-// packet, and 1,500 in fragments.
-func measureUDP(lengths ...int) func(*testbed, float64) ([]float64, error) {
-	return func(w *testbed, seconds float64) (rates []float64, err error) {
-		for _, length := range lengths {
-			kpps, err := w.floodWithDatagrams(length, seconds)
-			if err != nil {
-				return nil, err
-			}
-			rates = append(rates, kpps)
-		}
-		return rates, nil
-	}
-}
-
-// floodWithDatagrams sends as many datagrams as one core can, and counts how many arrive.
-func (w *testbed) floodWithDatagrams(length int, seconds float64) (kpps float64, err error) {
+// measureUDP sends as many datagrams as one core can, and counts how many arrive.
+func measureUDP(w *testbed, seconds float64) ([]float64, error) {
 	count := func() (uint64, error) {
 		b, err := w.callServer(w.serving, w.serving.Addr4(), cmdCount, 8)
 		if err != nil {
@@ -154,14 +116,14 @@ func (w *testbed) floodWithDatagrams(length int, seconds float64) (kpps float64,
 	}
 	before, err := count()
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
-	sum, err := w.runClient(clientRole{Action: "udp", Seconds: seconds, Length: length})
+	sum, err := w.runClient(clientRole{Action: "udp", Seconds: seconds})
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	after, err := count()
-	return float64(after-before) / sum.Seconds / 1000, err
+	return []float64{float64(after-before) / sum.Seconds / 1000}, err
 }
 
 // wrkConnections is the number of connections that wrk keeps open.

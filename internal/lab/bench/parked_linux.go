@@ -21,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
-// Parked connections stay open and silent while others are measured, so that the forwarders' tables are full.
+// Parked connections stay open and silent during a fault, so that the routers' tables are full.
 
 const (
 	// parkedPerProcess is how many parked connections one process holds. It is within the usual limits on open files.
@@ -69,7 +69,6 @@ type parkingRole struct {
 	From     netip.Addr
 	To       []netip.Addr // for each connection
 	Command  byte         // cmdPark, or cmdQuietEcho if the connections will be checked
-	Server   byte         // the name of the server that has to accept them, or 0 for any
 	Deployed byte         // the name of a server that will close its connections, whose clients then dial again at once
 }
 
@@ -107,9 +106,6 @@ func (r *parkingRole) dial(to netip.Addr) (*session, error) {
 		return nil, err
 	}
 	s, err := newSession(conn.(*net.TCPConn), r.Command)
-	if err == nil && r.Server != 0 && s.server != r.Server {
-		err = fmt.Errorf("the server %q has responded instead of %q", s.server, r.Server)
-	}
 	if err != nil {
 		conn.Close()
 		return nil, err

@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -124,11 +123,8 @@ const (
 	smallHeader = "Transfer: 10 kB" // asks for smallTransfer bytes
 )
 
-// The sizes of single transfers, in bytes.
-const (
-	smallTransfer = 10_000
-	largeTransfer = 1_000_000_000
-)
+// smallTransfer is the size of a single download, in bytes.
+const smallTransfer = 10_000
 
 var (
 	httpBody          = strings.Repeat("x", 1024)
@@ -238,40 +234,4 @@ func (s *server) countDatagrams(c net.PacketConn) {
 			return
 		}
 	}
-}
-
-// A proxyRole is the simplest proxy in Go: accept, dial, io.Copy twice.
-type proxyRole struct{ To string } // the server's address
-
-func (r *proxyRole) Run(ctx context.Context) error {
-	var wg sync.WaitGroup
-	for _, port := range []int{httpPort, bulkPort} {
-		ln, err := net.Listen("tcp", fmt.Sprintf(":%d", port))
-		if err != nil {
-			return err
-		}
-		context.AfterFunc(ctx, func() { ln.Close() })
-		to := net.JoinHostPort(r.To, strconv.Itoa(port))
-		wg.Go(func() { acceptAll(ln, func(c net.Conn) { relay(c.(*net.TCPConn), to) }) })
-	}
-	launch.Ready()
-	wg.Wait()
-	return nil
-}
-
-func relay(client *net.TCPConn, to string) {
-	c, err := net.Dial("tcp", to)
-	if err != nil {
-		return
-	}
-	server := c.(*net.TCPConn)
-	defer server.Close()
-	var up sync.WaitGroup
-	up.Go(func() {
-		io.Copy(server, client)
-		server.CloseWrite()
-	})
-	io.Copy(client, server)
-	client.CloseWrite()
-	up.Wait()
 }

@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
-	"time"
 
 	"github.com/vishvananda/netlink"
 
@@ -24,8 +22,6 @@ type testbed struct {
 	serving       *lab.Host       // the one of the two that has to serve the client
 	target        netip.Addr      // what the client dials
 	processes     []*launch.Child // the routers that run, or HAProxy
-	oldConns      []net.Conn      // the connections of measureOldConns
-	oldFrom       time.Time       // when they count as old
 
 	wrkRequests, wrkErrors float64 // of all runs of wrk
 }
@@ -74,25 +70,6 @@ func (w *testbed) awaitServer() error {
 		}
 		return nil
 	})
-}
-
-// keepOpen parks connections through the forwarder. What HAProxy has no room for stays with its earlier processes.
-func (w *testbed) keepOpen(connections int) error {
-	park := func(n int) error {
-		_, err := w.park(parkingRole{To: slices.Repeat([]netip.Addr{w.target}, n), Command: cmdPark, Server: w.servingName()})
-		return err
-	}
-	for w.isHAProxy() && connections > haproxyParked {
-		n := min(connections-haproxyParked, haproxyParked)
-		if err := park(n); err != nil {
-			return err
-		}
-		if err := w.reloadHAProxy(); err != nil {
-			return err
-		}
-		connections -= n
-	}
-	return park(connections)
 }
 
 // servingName returns the name of the server that has to serve the client.
