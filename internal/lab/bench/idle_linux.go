@@ -11,7 +11,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"sync"
 	"syscall"
 	"time"
 
@@ -21,29 +20,20 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // The rows of the table of idle clusters, whose columns are numbers of hosts.
 const (
 	rowIdle      = "a router, % of a core"
-	rowIdleAll   = "all routers, cores"
 	rowMemory    = "anonymous memory and BPF maps, MB"
 	rowCrowded   = "on a crowded host ÷ on others"
-	rowJoined    = "all routers reach each other after, s"
 	rowRejoined  = "a restarted router reaches all after, s"
-	rowRestart   = "CPU of that restart for each peer, ms"
-	rowDeath     = "CPU of a host's death for each peer, ms"
-	rowAfter     = "a router afterwards, % of a core"
 	rowImbalance = "connections of the busiest host ÷ mean"
 )
 
-var idleRows = []string{rowIdle, rowIdleAll, rowCrowded, rowMemory, rowJoined, rowRejoined, rowRestart, rowDeath, rowAfter, rowImbalance}
+var idleRows = []string{rowIdle, rowCrowded, rowMemory, rowRejoined, rowImbalance}
 
 const (
-	// dyingHosts is the size from which a host dies, too. All have noticed that and synced after deathTime.
-	dyingHosts = 32
-	deathTime  = 33 * time.Second
 	// syncTime lets the syncs end that follow a start.
 	syncTime = 3 * time.Second
 	// What other programs have on a crowded host.
@@ -89,11 +79,9 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	if err := c.addClutter(c.Hosts[0]); err != nil {
 		return err
 	}
-	took, err := c.startRouters(o.cores)
-	if err != nil {
+	if err := c.startRouters(); err != nil {
 		return err
 	}
-	add(rowJoined, took.Seconds())
 	if err := c.Sleep(syncTime); err != nil {
 		return err
 	}
@@ -104,7 +92,6 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 		}
 		uncrowded := cores[1:].mean()
 		add(rowIdle, 100*uncrowded)
-		add(rowIdleAll, cores.mean()*float64(hosts))
 		add(rowCrowded, cores[0]/uncrowded)
 	}
 	memory, err := footprint(pidsOf(c.Routers)...)
@@ -112,15 +99,11 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 		return err
 	}
 	add(rowMemory, memory/float64(hosts)/1e6)
-	idle := t.median(rowIdle, strconv.Itoa(hosts)) / 100
-	if err := c.measureRestart(add, idle); err != nil {
+	took, err := c.restartLastRouter()
+	if err != nil {
 		return err
 	}
-	if hosts >= dyingHosts {
-		if err := c.measureDeath(add, idle); err != nil {
-			return err
-		}
-	}
+	add(rowRejoined, took.Seconds())
 	imbalance, err := c.measureBalance()
 	add(rowImbalance, imbalance)
 	return errors.Join(err, c.Check())
@@ -211,61 +194,18 @@ func (c *idleCluster) addClutter(h *lab.Host) error {
 	return nil
 }
 
-// startRouters starts all routers, and returns the time from the last start until each can redirect to all others.
-// If cores is positive, the routers all begin to join at the same moment, and share only so many cores meanwhile.
-func (c *idleCluster) startRouters(cores float64) (time.Duration, error) {
-	isStarved := cores > 0
+// startRouters starts all routers, and waits until each can redirect to all others.
+func (c *idleCluster) startRouters() error {
 	for i := range c.Hosts {
 		if err := c.startRouter(i); err != nil {
-			return 0, err
+			return err
 		}
 		// Loading the programs takes a moment of a whole core, and real hosts do not share theirs.
 		if err := c.awaitOpen(i); err != nil {
-			return 0, err
-		}
-		if isStarved {
-			signalAll(c.Routers[i:i+1], syscall.SIGSTOP)
+			return err
 		}
 	}
-	if isStarved {
-		defer throttle(c.Routers, cores)()
-	}
-	began := time.Now()
-	err := c.AwaitReady(c.Routers...)
-	return time.Since(began), err
-}
-
-// throttle lets processes run only while they have used less than some cores in all, as the quota of a control group
-// does. They run freely again once stop has returned.
-func throttle(children []*launch.Child, cores float64) (stop func()) {
-	const turn = 25 * time.Millisecond
-	used := func() float64 {
-		seconds, _ := processCPU(pidsOf(children)) // the cluster reports a process that has ended
-		return seconds
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	var throttling sync.WaitGroup
-	throttling.Go(func() {
-		defer signalAll(children, syscall.SIGCONT)
-		began, before := time.Now(), used()
-		for ctx.Err() == nil {
-			signalAll(children, syscall.SIGCONT)
-			time.Sleep(turn)
-			signalAll(children, syscall.SIGSTOP)
-			paidOff := began.Add(toDuration((used() - before) / cores))
-			cadence.Sleep(ctx, time.Until(paidOff))
-		}
-	})
-	return func() {
-		cancel()
-		throttling.Wait()
-	}
-}
-
-func signalAll(children []*launch.Child, signal syscall.Signal) {
-	for _, child := range children {
-		_ = child.Signal(signal) // the cluster reports a process that has ended
-	}
+	return c.AwaitReady(c.Routers...)
 }
 
 func (c *idleCluster) startRouter(i int) error {
@@ -286,39 +226,21 @@ func (c *idleCluster) awaitOpen(i int) error {
 	})
 }
 
-// measureRestart replaces the last router. idle is how many cores a router takes anyway.
-func (c *idleCluster) measureRestart(add func(row string, value float64), idle float64) error {
-	last, began := len(c.Hosts)-1, time.Now()
-	cores, err := watchCPU(c.Routers[:last], func() (err error) {
-		if err := c.Stop(c.Routers[last], syscall.SIGTERM); err != nil {
-			return err
-		}
-		started := time.Now()
-		if err := c.startRouter(last); err != nil {
-			return err
-		}
-		if err := c.AwaitReady(c.Routers[last]); err != nil {
-			return err
-		}
-		add(rowRejoined, time.Since(started).Seconds())
-		return c.Sleep(syncTime)
-	})
-	add(rowRestart, (cores.mean()-idle)*float64(time.Since(began).Milliseconds()))
-	return err
-}
-
-// measureDeath switches the last host off. idle is how many cores a router takes anyway.
-func (c *idleCluster) measureDeath(add func(row string, value float64), idle float64) error {
+// restartLastRouter replaces the last router, and returns how long the next one takes to reach all peers.
+func (c *idleCluster) restartLastRouter() (time.Duration, error) {
 	last := len(c.Hosts) - 1
-	if err := c.PowerOff(c.Hosts[last]); err != nil {
-		return err
+	if err := c.Stop(c.Routers[last], syscall.SIGTERM); err != nil {
+		return 0, err
 	}
-	c.Hosts, c.Routers = c.Hosts[:last], c.Routers[:last]
-	during, err := watchCPU(c.Routers, func() error { return c.Sleep(deathTime) })
-	add(rowDeath, (during.mean()-idle)*float64(deathTime.Milliseconds()))
-	after, failed := watchCPU(c.Routers, func() error { return c.Sleep(syncTime) })
-	add(rowAfter, 100*after.mean())
-	return errors.Join(err, failed)
+	started := time.Now()
+	if err := c.startRouter(last); err != nil {
+		return 0, err
+	}
+	if err := c.AwaitReady(c.Routers[last]); err != nil {
+		return 0, err
+	}
+	took := time.Since(started)
+	return took, c.Sleep(syncTime)
 }
 
 // measureBalance dials eight connections for each host, all at the second, and keeps them open. It returns the

@@ -54,7 +54,7 @@ type options struct {
 	links, million        bool
 	scenarios, out, from  string
 	rounds, pairs         int
-	seconds, cores        float64
+	seconds               float64
 	idle                  []int
 	bindings, visitors    int
 	only, baseline        string
@@ -99,7 +99,6 @@ func parseOptions() *options {
 	})
 	flag.IntVar(&o.bindings, "bindings", 0, "measure what this many bound clients cost each router, while 200 new ones come in a second")
 	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
-	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, 10kb (which runs only if named); "+
 		"for -links, -policy and -web, the rows whose names match this regular expression")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2' or 'bare engine, L2'; "+
