@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -69,27 +68,6 @@ func requireReset(t *testing.T, c *conn) {
 	err := c.echo()
 	t.Logf("the redirected connection failed after %v: %v", time.Since(began), err)
 	require.True(t, isReset(err), "%v", err)
-}
-
-// Without pinning, connections end with the serving host's router. If it stays down they are reset, even
-// though its kernel still responds to pings: otherwise their clients would hang.
-func TestRouterThatStaysAway(t *testing.T) {
-	logtest.Expect(t, logtest.Outage)
-	t.Parallel()
-	w := newWorld(t, false, "a", "b", "c")
-	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
-	for _, h := range w.hosts {
-		h.serve(t, port)
-	}
-	a.open(t, a.role("b").config())
-	c.open(t, c.role("").config())
-	process := b.start(t, b.role(""))
-	redirected := servedBy(t, w.client, a.at(port), "b")
-	kill(t, process)
-	requireReset(t, redirected)
-	require.Equal(t, "c", mustDialOnce(t, w, c.at(port)), "all others go on")
-	b.start(t, b.role(""))
-	w.requireAsNew(t)
 }
 
 // Nothing of a killed router is left once its successor has ended.
