@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -13,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -289,4 +291,21 @@ func shape(text string) []string {
 	lines := strings.Split(strings.TrimSpace(text), "\n")
 	slices.Sort(lines)
 	return slices.Compact(lines)
+}
+
+// awaitPaths waits until all hosts are up, and all paths between them work.
+func (s *site) awaitPaths() {
+	s.t.Helper()
+	require.EventuallyWithT(s.t, func(t *assert.CollectT) {
+		v, err := s.hosts[0].fetchCluster()
+		require.NoError(t, err)
+		require.Len(t, v.Hosts, len(s.hosts))
+		for _, h := range v.Hosts {
+			require.Equal(t, "up", h.State)
+			require.Len(t, h.Paths, len(s.hosts)-1)
+			for _, p := range slices.Concat(slices.Collect(maps.Values(h.Paths))...) {
+				require.True(t, p.OK, "%v: %s", p.Frontend, p.Why)
+			}
+		}
+	}, waitLimit, 50*time.Millisecond)
 }
