@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"strings"
-	"sync/atomic"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -80,7 +79,7 @@ func (f *farm) limitLink(h *lab.Host) error {
 func (f *farm) startServer(i int) error {
 	const plenty = 1 << 20
 	body := cmp.Or(strings.Repeat("x", f.load.size), "ok")
-	s := &slotServer{number: i, page: lastResponse(body), isExact: true, inFlight: new(atomic.Int32)}
+	s := &slotServer{number: i, page: lastResponse(body), isExact: true}
 	s.reset(f.Context(), cmp.Or(f.load.workers, plenty), 1)
 	serve := s.serve
 	if f.load.keepAlive {

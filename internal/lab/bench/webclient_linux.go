@@ -139,8 +139,7 @@ type slotServer struct {
 	fails                bool // it closes each connection at once
 	isExact              bool // it sleeps with sleepExactly
 	requests, redirected atomic.Uint64
-	inFlight             *atomic.Int32 // the requests that have a slot or wait for one
-	idle                 sync.Map      // its keys are the connections of visitors between two requests
+	idle                 sync.Map // its keys are the connections of visitors between two requests
 
 	mu    sync.Mutex
 	slots chan struct{}
@@ -193,8 +192,6 @@ func (s *slotServer) serveRequest(c net.Conn) bool {
 func (s *slotServer) respond(w io.Writer, response []byte, work time.Duration, entry int) {
 	ctx, slots, _ := s.settings()
 	s.requests.Add(1)
-	s.inFlight.Add(1)
-	defer s.inFlight.Add(-1)
 	if entry != s.number {
 		s.redirected.Add(1)
 	}

@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -37,8 +36,7 @@ type webCluster struct {
 	proxy     *lab.Host
 	haproxy   *launch.Child
 
-	balancer  string   // the variant of carom that the routers run
-	loadFiles []string // by host, each with the count of its server's requests in flight
+	balancer string // the variant of carom that the routers run
 }
 
 // close removes the cluster.
@@ -109,15 +107,7 @@ func (c *webCluster) moveToSites() error {
 }
 
 func (c *webCluster) startServer(i int) error {
-	dir, err := c.TempDir()
-	if err != nil {
-		return err
-	}
-	c.loadFiles = append(c.loadFiles, filepath.Join(dir, "load"))
 	s := &slotServer{number: i, fails: c.sc.Fails(i), page: pageOf(c.sc)}
-	if s.inFlight, err = openSharedCount(c.loadFiles[i]); err != nil {
-		return err
-	}
 	s.reset(c.Context(), 1, 1)
 	c.servers = append(c.servers, s)
 	for _, port := range []int{httpPort, directPort, checkedPort} {
@@ -140,10 +130,7 @@ func (c *webCluster) router(i int) launch.Role {
 		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
 		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true, HasChecked: c.sc.Failing > 0,
 	}
-	switch c.balancer {
-	case byOwnLoad:
-		r.LoadFile = c.loadFiles[i]
-	case byTUN:
+	if c.balancer == byTUN {
 		r.Userspace = &userspaceRouter{Mode: dpr.L2}
 	}
 	return r
@@ -232,7 +219,6 @@ func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result
 	ended := float64(got.Served + got.Failed)
 	return got.Result, cost{
 		CPU:        1e6 * (after.cpu - before.cpu + clients.Seconds()) / ended,
-		Packets:    float64(after.packets-before.packets) / ended,
 		Redirected: float64(after.redirected-before.redirected) / float64(max(after.requests-before.requests, 1)),
 		Failed:     float64(got.Failed) / ended,
 	}, errors.Join(err, c.Check())
@@ -240,18 +226,11 @@ func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result
 
 // meters are the totals from which the cost of a run follows.
 type meters struct {
-	cpu                           float64 // seconds
-	packets, requests, redirected uint64
+	cpu                  float64 // seconds
+	requests, redirected uint64
 }
 
 func (c *webCluster) readMeters(balancer string) (m meters, err error) {
-	for _, h := range append([]*lab.Host{c.client, c.proxy}, c.Hosts...) {
-		link, err := h.Netlink().LinkByName("eth0")
-		if err != nil {
-			return m, err
-		}
-		m.packets += link.Attrs().Statistics.TxPackets
-	}
 	for _, s := range c.servers {
 		m.requests, m.redirected = m.requests+s.requests.Load(), m.redirected+s.redirected.Load()
 	}
@@ -264,7 +243,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom, byConns, byNoPrices, byChecked, byOwnLoad, byTUN:
+	case byCarom, byConns, byNoPrices, byChecked, byTUN:
 		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, c.haproxy.PID())

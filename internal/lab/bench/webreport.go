@@ -25,7 +25,6 @@ var webNotes = []string{
 		"The balancers alternate; with keep-alive or sites they run at the same time, on a cluster each. " +
 		"Routers in user space have a cluster of their own, which idles on the same cores during the other runs.",
 	"A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. " +
-		"Packets are those of all hosts and clients, including load notices. " +
 		"Only finished requests count, so overloaded hosts with DNS alone look faster and costlier than they are.",
 	"At sites, each of three hosts has a subnet of its own, behind a source filter, so replies return through the entry host. " +
 		"Service times vary by half there. With `zipf:s=1.6`, two thirds of the clients dial one host.",
@@ -33,7 +32,7 @@ var webNotes = []string{
 }
 
 // webColumns are all balancers, in the order of the tables.
-var webColumns = []string{byDNS, byHAProxy, byHTTPMode, byCarom, byTUN, byConns, byNoPrices, byChecked, byOwnLoad, byOneQueue}
+var webColumns = []string{byDNS, byHAProxy, byHTTPMode, byCarom, byTUN, byConns, byNoPrices, byChecked, byOneQueue}
 
 // An evaluation has all measurements of web clusters.
 type evaluation struct {
@@ -131,7 +130,6 @@ func (e *evaluation) report() *report {
 		e.tabulate("99th percentile of the wait, ms", results(waitOf)),
 		e.tabulate("served ÷ capacity", results(servedOf)),
 		cpu,
-		e.tabulate("packets per request", ownCosts(func(c cost) float64 { return c.Packets })),
 		e.tabulate("redirected, %", costs(func(c cost) float64 { return 100 * c.Redirected })),
 		e.tabulate("failed, %", costs(func(c cost) float64 { return 100 * c.Failed })),
 	}

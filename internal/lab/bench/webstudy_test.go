@@ -81,9 +81,6 @@ func testEvaluation(t *testing.T, short bool) {
 	require.InDelta(t, 70, median("median, ms", "Throughput, 0.9 load", byOneQueue), 0.01)
 	require.InDelta(t, 300, median("90th percentile, ms", "Overload", byNoPrices), 0.01)
 	require.InDelta(t, 500, median("99th percentile, ms", "Unanswered, uploads", byConns), 0.01)
-	if !short {
-		require.InDelta(t, 500, median("99th percentile, ms", "Reload, HTTP/2", byOwnLoad), 0.01)
-	}
 	require.InDelta(t, 200, median("99th percentile of the wait, ms", "Reload, HTTP/1.1", byHTTPMode), 0.01)
 	require.Zero(t, median("failed, %", "Failing server", byChecked))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
