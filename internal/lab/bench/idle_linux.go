@@ -16,7 +16,6 @@ import (
 
 	"github.com/vishvananda/netlink"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -68,9 +67,6 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	}
 	c := &idleCluster{cluster: base}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if o.userspace {
-		c.userspace = &userspaceRouter{Mode: dpr.L2}
-	}
 	for i, h := range c.Hosts {
 		if err := errors.Join(c.serveNumber(h, byte(i)), addNeighbours(h, hosts)); err != nil {
 			return err
@@ -138,8 +134,7 @@ func (s samples) mean() (mean float64) {
 // An idleCluster is hosts with a router each, and a server that sends its host's number.
 type idleCluster struct {
 	cluster
-	userspace *userspaceRouter
-	sockets   []io.Closer
+	sockets []io.Closer
 }
 
 func (c *idleCluster) serveNumber(h *lab.Host, number byte) error {
@@ -211,7 +206,7 @@ func (c *idleCluster) startRouters() error {
 func (c *idleCluster) startRouter(i int) error {
 	h := c.Hosts[i]
 	return c.StartRouter(i, &nodeRole{
-		ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", Userspace: c.userspace, AwaitPeers: true,
+		ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", AwaitPeers: true,
 	})
 }
 

@@ -13,7 +13,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -44,7 +43,7 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 
 func TestLabMeasuresInUserSpace(t *testing.T) {
 	lab.Require(t)
-	names := []string{userspaceRouter{Mode: dpr.L2}.name(), userspaceRouter{Water: true, Mode: dpr.Tunnel}.name()}
+	names := []string{userspaceTunnel, waterL2}
 	r, err := runLab(t.Context(), &options{rounds: 1, seconds: 0.3, only: "upload,download", forwarders: append(names, direct)})
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)

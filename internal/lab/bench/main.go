@@ -113,7 +113,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+
 		"For -links, how many clusters of eight hosts without routers do (default 3); a router doubles a cluster's cost, or triples it in user space")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
-	flag.Func("datapath", "for the faults, -million, -idle and -bindings, bpf (the default) or userspace", func(name string) error {
+	flag.Func("datapath", "for the faults and -million, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")
 		}
