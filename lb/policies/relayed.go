@@ -22,7 +22,7 @@ const (
 	// deviations, a cluster of full links loses 6 % of its bandwidth.
 	activeDeviations = 4
 	idleDeviations   = 2
-	queueDeviations  = 1.1 // few, since clients notice a queue
+	queueDeviations  = 0.85 // few, since clients notice a queue
 )
 
 // A storm of lasting connections must end up spread. So a margin is at most a part of the share, or fewConns if that is more.

@@ -131,11 +131,11 @@ func (p *pathTable) assignBlame(c *comparison, log lossLog) {
 		return // an outage is no loss
 	}
 	lost, controls := c.series[0].unanswered, c.series[1:]
-	// With the upper median, the lossy path and those that lose at least usual are more than half of all.
+	// The lower median lets one sound path of two clear the link, as in two racks with a bad trunk between them.
 	usual := 0
 	if len(controls) > 0 {
 		slices.SortFunc(controls, func(a, b lossSeries) int { return a.unanswered - b.unanswered })
-		usual = controls[len(controls)/2].unanswered
+		usual = controls[(len(controls)-1)/2].unanswered
 	}
 	ratio := blameRatio
 	if m.isBlamed {

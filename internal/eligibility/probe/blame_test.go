@@ -88,7 +88,8 @@ func TestWhoIsBlamedForLoss(t *testing.T) {
 		"half of the peers":           {[]int{30, 70, 0, 0}, "bc", []string{"+b", "+c", "-b", "-c"}},
 		"another rack":                {[]int{30, 30, 30, 30, 0, 0, 0}, "bcde", []string{"+b", "+c", "+d", "+e", "-b", "-c", "-d", "-e"}},
 		"both peers":                  {[]int{30, 30}, "", []string{"+", "-"}},
-		"most peers":                  {[]int{30, 30, 0}, "", []string{"+", "-"}},
+		"two racks of two":            {[]int{30, 30, 0}, "bc", []string{"+b", "+c", "-b", "-c"}},
+		"most peers":                  {[]int{30, 30, 30, 30, 0}, "", []string{"+", "-"}},
 		"a full link":                 {slices.Repeat([]int{15}, 7), "", []string{"+", "-"}},
 		"a link that is far too full": {slices.Repeat([]int{70}, 12), "", []string{"+", "-"}},
 	} {

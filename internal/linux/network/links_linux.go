@@ -44,6 +44,22 @@ func (h *Host) HasBridge() bool {
 	return slices.ContainsFunc(h.frontends, func(a netip.Addr) bool { return h.networks[a].kind == "bridge" })
 }
 
+// HasPrivateLink implements Links.
+func (h *Host) HasPrivateLink(frontends []netip.Addr) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	i := slices.IndexFunc(h.interfaces, func(c Interface) bool { return c.Node })
+	if i < 0 || h.cacheOwnAddrs() != nil {
+		return false
+	}
+	forPeers := h.interfaces[i]
+	mayArriveThere := func(a netip.Addr) bool {
+		link, err := h.interfaceOf(interfaceAddr(a, h.cfg.Node))
+		return err != nil || link.Attrs().Name == forPeers.Name
+	}
+	return !forPeers.Clients || !slices.ContainsFunc(frontends, mayArriveThere)
+}
+
 // attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest, as
 // routing would. The caller holds proxyMu.
 func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
