@@ -13,8 +13,8 @@ import (
 // the same number of probes, at the same moments. Paths that seem sound are preferred, so that bad peers do not excuse
 // each other. The comparison is repeated for as long as the path is lossy.
 //
-// Limit: a host with one peer has no control group, so it always blames the path. And comparisons take turns, so on a
-// full link, each peer gets one only every 8 s for each lossy path.
+// Limit: a host with one peer has no control group, so it always blames the path. And comparisons take turns, so with n
+// lossy paths, each is compared only every 8n s.
 
 const (
 	// comparedProbes is how many probes each path gets in a comparison. They are measureInterval apart.

@@ -137,7 +137,7 @@ func (s samples) median() float64 {
 	return (sorted[(len(s)-1)/2] + sorted[len(s)/2]) / 2
 }
 
-// An estimate is the median of many pairs' ratios or differences.
+// An estimate is the median of many pairs' ratios.
 type estimate struct {
 	What    string  `json:"what"`
 	Samples samples `json:"samples"`

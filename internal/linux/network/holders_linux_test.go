@@ -139,3 +139,15 @@ func TestSharedAddressIsFollowed(t *testing.T) {
 		})
 	}
 }
+
+func TestPrivateLinkIsACardOfItsOwn(t *testing.T) {
+	t.Parallel()
+	h := twoInterfaces(t)
+	h.sh(t, `for name in pub other; do ip link add $name up type veth peer name $name-end; done
+		ip link add vmac link pub up type macvlan
+		ip address add dev pub 10.5.0.1/24; ip address add dev vmac 10.5.0.2/32; ip address add dev other 10.6.0.1/24`)
+	router := h.openAt(t, netip.MustParseAddr("10.5.0.1"), nil)
+	for frontend, want := range map[string]bool{"10.5.0.1": false, "10.5.0.2": false, "10.6.0.1": true} {
+		require.Equal(t, want, router.HasPrivateLink([]netip.Addr{netip.MustParseAddr(frontend)}), frontend)
+	}
+}

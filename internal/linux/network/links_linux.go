@@ -1,6 +1,7 @@
 package network
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
@@ -48,16 +49,23 @@ func (h *Host) HasBridge() bool {
 func (h *Host) HasPrivateLink(frontends []netip.Addr) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	i := slices.IndexFunc(h.interfaces, func(c Interface) bool { return c.Node })
-	if i < 0 || h.cacheOwnAddrs() != nil {
+	cardOf := func(a netip.Addr) int { // 0 if it is unknown
+		link, err := h.interfaceOf(interfaceAddr(a, h.cfg.Node))
+		if err != nil {
+			return 0
+		}
+		return cmp.Or(parentOf(link), link.Attrs().Index)
+	}
+	if h.cacheOwnAddrs() != nil {
 		return false
 	}
-	forPeers := h.interfaces[i]
-	mayArriveThere := func(a netip.Addr) bool {
-		link, err := h.interfaceOf(interfaceAddr(a, h.cfg.Node))
-		return err != nil || link.Attrs().Name == forPeers.Name
-	}
-	return !forPeers.Clients || !slices.ContainsFunc(frontends, mayArriveThere)
+	// The clients of an address on lo arrive by the interfaces that the operator has listed.
+	isListed := slices.ContainsFunc(h.interfaces, func(c Interface) bool { return c.Node && c.Clients })
+	forPeers := cardOf(h.cfg.Node)
+	return !slices.ContainsFunc(frontends, func(a netip.Addr) bool {
+		card := cardOf(a)
+		return card == forPeers || (card == 0 && isListed)
+	})
 }
 
 // attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest, as
