@@ -56,14 +56,14 @@ func TestListIncludes(t *testing.T) {
 
 func TestFaultsInReport(t *testing.T) {
 	r := &report{Name: "faults", Faults: []faultResult{{Event: "none", Gap: 0.1, UDPSessions: 9, UDPRedirected: 6, Met: true}, {
-		Event: "dead", Broken: 12, Hung: 3, Expected: 4, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
+		Event: "dead", Broken: 12, Hung: 3, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
 		UDPSessions: 100, UDPRedirected: 75, UDPLost: 8, UDPLimited: 5,
 	}}}
 	var b bytes.Buffer
 	require.NoError(t, r.write(&b))
 	words := strings.Join(strings.Fields(b.String()), " ")
-	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | 9 | 6 | 0 | 0 | 0 | met |")
-	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | 100 | 75 | 8 | 5 | 0 | not met |")
+	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | 9 | 6 | 0 | 0 | 0 | met |")
+	require.Contains(t, words, "| dead | 12 | 3 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | 100 | 75 | 8 | 5 | 0 | not met |")
 	require.Equal(t, 1, r.countMissedTargets())
 }
 

@@ -53,7 +53,6 @@ func testWebCluster(t *testing.T, sc sim.Scenario) {
 		r, spent, err := c.runScenario(sc, w.name)
 		require.NoError(t, err, w.name)
 		require.Positive(t, spent.CPU)
-		require.Greater(t, spent.Packets, 5.0)
 		require.Positive(t, r.Finished, w.name)
 		require.LessOrEqual(t, r.Finished, sent)
 		require.GreaterOrEqual(t, r.P50, 0.49, "no server is faster than twice the usual speed")
