@@ -30,7 +30,10 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	lab.ParallelByBudget()
+	goleak.VerifyTestMain(m)
+}
 
 const (
 	limit = 20 * time.Second // ends a test that hangs; no result depends on it

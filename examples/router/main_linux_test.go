@@ -45,6 +45,7 @@ func TestMain(m *testing.M) {
 		main()
 		return
 	}
+	lab.ParallelByBudget()
 	os.Exit(m.Run())
 }
 

@@ -26,7 +26,8 @@ type TB interface {
 	TempDir() string
 }
 
-// NewForTest returns an empty lab that is closed when the test ends. It skips the test like [Require].
+// NewForTest returns an empty lab that is closed when the test ends. It skips the test like [Require]. It waits until the
+// machine has room for another lab, so call t.Parallel before it, and not in subtests that use the lab.
 func NewForTest(t TB) *Lab {
 	t.Helper()
 	Require(t)
@@ -38,6 +39,7 @@ func NewForTest(t TB) *Lab {
 func NewForUntimedTest(t TB, needs ...Need) *Lab {
 	t.Helper()
 	RequireKernel(t, needs...)
+	holdShare(t)
 	l, err := New()
 	failOn(t, err)
 	t.Cleanup(func() { failOn(t, l.Close()) })

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"flag"
 	"io"
 	"net"
 	"net/netip"
@@ -31,7 +30,7 @@ func TestMain(m *testing.M) {
 		runChild()
 		return
 	}
-	_ = flag.Set("test.parallel", "6") // unless set: parallel tests mostly wait
+	lab.ParallelByBudget()
 	goleak.VerifyTestMain(m)
 }
 

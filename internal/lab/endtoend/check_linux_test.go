@@ -134,6 +134,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 			continue
 		}
 		t.Run(row.name, func(t *testing.T) {
+			t.Parallel()
 			h := newSite(t, 1, datapath).host(1)
 			row.arrange(h)
 			before := h.describeSetup()
@@ -228,6 +229,7 @@ func testChecksDuringAStart(t *testing.T, datapath string) {
 
 // onBoth runs a test with each datapath, side by side.
 func onBoth(t *testing.T, test func(t *testing.T, datapath string)) {
+	t.Parallel()
 	logtest.Expect(t, logtest.ServerDown) // these hosts have no server
 	for _, datapath := range datapaths {
 		t.Run(datapath, func(t *testing.T) {

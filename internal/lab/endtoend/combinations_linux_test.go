@@ -9,7 +9,6 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -170,37 +169,36 @@ var factors = [][]factor{
 // TestCombinations tries random sets of factors. Wherever the client is served without routers, it is with them.
 // Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	logtest.Expect(t, logtest.Redispatches, logtest.Blocked, logtest.ServerDown, "server-ejected", "br_netfilter")
-	var next, working, balanced atomic.Uint64
-	var running sync.WaitGroup
-	for range 4 {
-		running.Go(func() {
-			for i := next.Add(1) - 1; i < *combinations; i = next.Add(1) - 1 {
-				rng := rand.New(rand.NewPCG(*firstSeed+i, 0))
-				is6 := rng.IntN(2) == 0
-				names, chosen := []string{fmt.Sprint(*firstSeed + i), map[bool]string{false: "IPv4", true: "IPv6"}[is6]}, []factor(nil)
-				for _, choices := range factors {
-					c := choices[rng.IntN(len(choices))]
-					names, chosen = append(names, c.name), append(chosen, c)
-				}
-				t.Run(strings.Join(names, ","), func(t *testing.T) {
-					s := prepare(t, is6, chosen)
-					if !s.worksWithoutRouters() {
-						t.Log("the client is not served without routers either")
-						return
-					}
-					working.Add(1)
-					if s.servesAll() {
-						balanced.Add(1)
-					}
-				})
+	var working, balanced atomic.Uint64
+	t.Cleanup(func() {
+		t.Logf("%d combinations, %d of them working, %d balanced", *combinations, working.Load(), balanced.Load())
+		require.True(t, *combinations < 4 || balanced.Load() > 0, "nothing was redirected")
+	})
+	for seed := *firstSeed; seed < *firstSeed+*combinations; seed++ {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		is6 := rng.IntN(2) == 0
+		names := []string{fmt.Sprint(seed), map[bool]string{false: "IPv4", true: "IPv6"}[is6]}
+		var chosen []factor
+		for _, choices := range factors {
+			c := choices[rng.IntN(len(choices))]
+			names, chosen = append(names, c.name), append(chosen, c)
+		}
+		t.Run(strings.Join(names, ","), func(t *testing.T) {
+			t.Parallel()
+			s := prepare(t, is6, chosen)
+			if !s.worksWithoutRouters() {
+				t.Log("the client is not served without routers either")
+				return
+			}
+			working.Add(1)
+			if s.servesAll() {
+				balanced.Add(1)
 			}
 		})
 	}
-	running.Wait()
-	t.Logf("%d combinations, %d of them working, %d balanced", *combinations, working.Load(), balanced.Load())
-	require.True(t, *combinations < 4 || balanced.Load() > 0, "nothing was redirected")
 }
 
 func prepare(t *testing.T, is6 bool, chosen []factor) combination {

@@ -71,6 +71,7 @@ func (h *host) undrain() {
 //
 // On the first days the routers have tiny batches and pages, so that they cross the same bounds as at a busy site.
 func TestOrdinaryDays(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	const seeds = 20
 	const tinySeeds = 10

@@ -110,6 +110,7 @@ func knockFromOutside(s *site) {
 // TestUpgradeWithTwoNetworks is TestUpgrade for routers that talk on a private network, while clients use the public one.
 // The previous release may forward by L2 there. Its peers then change to the tunnel, and may lose datagrams until they have.
 func TestUpgradeWithTwoNetworks(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	upgrade := situation{
 		name: "upgrade", hosts: 2, noNAT: true,

@@ -68,6 +68,7 @@ func (s *fourHosts) open(at *host, port int) *connection {
 
 // This test runs alone, since it starts hundreds of processes in a row.
 func TestOperating(t *testing.T) {
+	t.Parallel()
 	logtest.Expect(t, logtest.Outage)
 	s := newFourHosts(t)
 	s.loadFirstHost()

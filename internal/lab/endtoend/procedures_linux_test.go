@@ -266,6 +266,7 @@ func TestGuideAddingAHost(t *testing.T) {
 }
 
 func TestGuideChangingTheDatapath(t *testing.T) {
+	t.Parallel()
 	for from, to := range map[string]string{bpf: userspace, userspace: bpf} {
 		t.Run(from, func(t *testing.T) {
 			s := newSiteWithSessions(t, from)
@@ -337,6 +338,7 @@ func TestGuideRollingDeploy(t *testing.T) {
 
 // The status 5 keeps "carom check && systemctl restart carom" from ending connections, and blocks nothing else.
 func TestCheckSparesConnections(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	for from, to := range map[string]string{bpf: userspace, userspace: bpf} {
 		t.Run(from, func(t *testing.T) {
@@ -385,6 +387,7 @@ func (h *host) requireCheck(want int, when string) {
 // One redirected connection keeps both its entry host and its serving host from parting. Once they have parted, the
 // check blocks no restart that would join them again.
 func TestCheckKeepsPeersTogether(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	for _, datapath := range []string{bpf, userspace} {
 		for network, key := range map[string]string{"tcp": "tunnel_port", "udp": "report_port"} {
@@ -433,6 +436,7 @@ func (h *host) awaitCheck() {
 
 // No connection breaks. A bound client moves once, to the host that it dials, and stays there when balancing resumes.
 func TestGuideChangingTheCluster(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	for _, row := range []struct{ key, value, datapath string }{
 		{"cluster", "production", bpf},

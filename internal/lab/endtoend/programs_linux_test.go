@@ -72,6 +72,7 @@ func (s *site) startNameServer() {
 //	npm install --prefix /tmp/socketio socket.io@4 socket.io-client@4
 //	CAROM_LONG=1 CAROM_SOCKET_IO=/tmp/socketio/node_modules go test -v -run SocketIO ./internal/lab/endtoend
 func TestSocketIO(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	modules := skip.Unset(t, "CAROM_SOCKET_IO", "give a folder node_modules with socket.io and socket.io-client")
 	node := "env NODE_PATH=" + modules + " " + skip.Without(t, "node") + " testdata/socketio.js "
@@ -118,6 +119,7 @@ type database struct {
 
 // A query is cancelled by a second connection, which must reach the same server.
 func TestPostgreSQL(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	bin := findPostgreSQL(t)
 	situation{

@@ -68,6 +68,7 @@ func (s *site) startRecipe(service string) {
 }
 
 func TestRecipesPassDoctor(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	plain := (*httptest.Server).Start
 	for name, play := range map[string]func(*site){

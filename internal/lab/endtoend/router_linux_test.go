@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
-	"flag"
 	"fmt"
 	"io/fs"
 	"maps"
@@ -12,7 +11,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -42,9 +40,7 @@ const release = "v0.1.0"
 func TestMain(m *testing.M) {
 	inspect.Release = release
 	launch.Main(new(droppingProgram))
-	if runtime.NumCPU() > 1 { // the guests of .ci/kernels are too slow
-		_ = flag.Set("test.parallel", "4") // unless told: those that run side by side mostly wait
-	}
+	lab.ParallelByBudget()
 	m.Run()
 	os.RemoveAll(buildDir)
 }

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -19,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A situation is something that users meet. Only its name is required.
@@ -127,32 +127,31 @@ var situations = []situation{
 	},
 }
 
+func allSituations() []situation {
+	return slices.Concat(limitSituations, distanceSituations, hostSituations, hostileSituations, persistenceSituations,
+		restartSituations, takeoverSituations, attackSituations, handshakeSituations, healthSituations, guessSituations,
+		balanceSituations, machineSituations, deploySituations, addressSituations, collisionSituations, mtuSituations,
+		situations, stateSituations, keySituations, datapathSituations, serverSituations, applicationSituations,
+		firewallSituations, firewallCheckSituations, insideSituations, networkSituations, cookieSituations)
+}
+
 func TestSituations(t *testing.T) {
 	lab.Require(t)
-	// The first rows wait longest.
-	rows := slices.Concat(limitSituations, distanceSituations, hostSituations, hostileSituations, persistenceSituations, restartSituations, takeoverSituations,
-		attackSituations, handshakeSituations, healthSituations, guessSituations, balanceSituations, machineSituations, deploySituations, addressSituations,
-		collisionSituations, mtuSituations, situations, stateSituations, keySituations, datapathSituations, serverSituations, applicationSituations, firewallSituations,
-		firewallCheckSituations, insideSituations, networkSituations, cookieSituations)
-	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
-	turns := make(chan struct{}, 5)
-	var running sync.WaitGroup
-	for _, row := range rows {
+	t.Parallel()
+	for _, row := range allSituations() {
 		if !row.heavy {
-			turns <- struct{}{}
-			running.Go(func() {
-				defer func() { <-turns }()
-				if row.runAs(t, "control") {
-					_ = lab.InParallel(len(row.datapaths()), func(i int) error {
-						row.runAs(t, row.datapaths()[i])
-						return nil
-					})
-				}
+			t.Run(row.name, func(t *testing.T) {
+				t.Parallel()
+				row.playVariants(t)
 			})
 		}
 	}
-	running.Wait()
-	for _, row := range rows {
+}
+
+func TestHeavySituations(t *testing.T) {
+	lab.Require(t)
+	lab.Alone(t)
+	for _, row := range allSituations() {
 		if row.heavy {
 			row.run(t)
 		}
@@ -166,18 +165,25 @@ func (row situation) datapaths() []string {
 	return datapaths
 }
 
-// run plays the situation without routers, and then with each datapath.
-func (row situation) run(t *testing.T) {
-	if row.runAs(t, "control") { // if that fails, the rest says nothing about carom
-		for _, datapath := range row.datapaths() {
-			row.runAs(t, datapath)
-		}
+// run plays the situation's variants in a subtest.
+func (row situation) run(t *testing.T) { t.Run(row.name, row.playVariants) }
+
+// runAs plays one variant of the situation in a subtest.
+func (row situation) runAs(t *testing.T, name string) { t.Run(row.name+"/"+name, row.variant(name)) }
+
+// playVariants plays the situation without routers, and then with each datapath.
+func (row situation) playVariants(t *testing.T) {
+	if !t.Run("control", row.variant("control")) {
+		return // the rest would say nothing about carom
+	}
+	for _, datapath := range skip.Variants(t, row.datapaths()...) {
+		t.Run(datapath, row.variant(datapath))
 	}
 }
 
-// runAs plays the situation as the control or with a datapath, and reports whether it has passed.
-func (row situation) runAs(t *testing.T, name string) bool {
-	return t.Run(row.name+"/"+name, func(t *testing.T) {
+// variant returns a test that plays the situation as the control or with a datapath.
+func (row situation) variant(name string) func(*testing.T) {
+	return func(t *testing.T) {
 		control, datapath := name == "control", name
 		if control {
 			datapath = row.datapaths()[0] // for "carom check"
@@ -207,7 +213,7 @@ func (row situation) runAs(t *testing.T, name string) bool {
 		}
 		s.exchangeOnAll()
 		s.stopRouters(unix.SIGTERM)
-	})
+	}
 }
 
 // Services for situations that need more than the default. With the policy rr peers get their share

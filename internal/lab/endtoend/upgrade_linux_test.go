@@ -19,6 +19,7 @@ import (
 // Clients wait only for flow.MaxRestartTime. So they change their hosts on a machine that is too busy to let a new router
 // hear and probe its peers in that time.
 func TestUpgrade(t *testing.T) {
+	t.Parallel()
 	lab.Require(t)
 	upgrade := situation{
 		name: "upgrade", noNAT: true,

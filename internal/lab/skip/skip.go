@@ -113,11 +113,14 @@ func Size[T any](short, long T) T {
 }
 
 // Variants returns the variants of a test that should run: all of them, or one in a short
-// run. The test's name decides which, so that tests with the same variants cover them
-// together, and each run is like the last.
+// run and with CAROM_ONE_VARIANT=1. The test's name decides which, so that tests with the
+// same variants cover them together, and each run is like the last.
 func Variants[T any](t TB, all ...T) []T {
+	if !Short() && os.Getenv("CAROM_ONE_VARIANT") != "1" {
+		return all
+	}
 	i := crc32.ChecksumIEEE([]byte(t.Name())) % uint32(len(all))
-	return Size(all[i:i+1], all)
+	return all[i : i+1]
 }
 
 // SpareProcessors makes a short run use one processor. Clusters on the simulated clock switch goroutines all the time,

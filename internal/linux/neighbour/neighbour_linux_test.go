@@ -2,7 +2,6 @@ package neighbour
 
 import (
 	"context"
-	"flag"
 	"net"
 	"net/netip"
 	"slices"
@@ -26,7 +25,7 @@ import (
 const limit = time.Minute
 
 func TestMain(m *testing.M) {
-	_ = flag.Set("test.parallel", "12") // only a default: the parallel tests mostly wait
+	lab.ParallelByBudget()
 	goleak.VerifyTestMain(m)
 }
 
