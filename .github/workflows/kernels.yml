@@ -29,6 +29,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.27" # go.mod names the oldest release that works, which may have known vulnerabilities
-          check-latest: true
+          go-version: "1.27.5"
       - run: .ci/kernels load

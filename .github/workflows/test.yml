@@ -1,28 +1,40 @@
-# The short run of CONTRIBUTING.md, with and without root. .ci/run has all other tests.
+# Runs the jobs of .ci/run: the gate for each change, and all of them weekly or on request.
 name: test
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  test:
-    runs-on: ubuntu-latest
-    timeout-minutes: 20
+  run:
+    strategy:
+      fail-fast: false
+      matrix:
+        job: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["gate"]' ||
+          '["gate", "variants", "simulations", "races", "elsewhere", "kernels", "drivers", "packages", "kubernetes", "faults"]') }}
+    runs-on: ubuntu-24.04
+    container:
+      image: golang:1.27.5-bookworm
+      options: --privileged --init # the tests build network namespaces, and load BPF programs
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
+      - run: git config --global --add safe.directory "$PWD" # the runner's user owns the clone
+      - uses: actions/setup-node@v5
         with:
-          go-version: "1.27" # go.mod names the oldest release that works, which may have known vulnerabilities
-          check-latest: true
-          cache-dependency-path: "**/go.sum"
-      - name: without root
-        run: go test -count=1 work # setup-go restores the results of earlier runs, too
-      - name: as root
-        run: sudo env PATH="$PATH" go test -count=1 work
+          node-version: "26"
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.job == 'kubernetes'
+        with:
+          init-shell: none
+      - run: .ci/run ${{ matrix.job }}
