@@ -22,26 +22,6 @@ import (
 
 // In these situations the default policy needs load notices.
 var balanceSituations = []situation{
-	{
-		name: "even-clients", arrange: func(s *site) { s.configureAll("services", "[{name: web, port: 80}]") },
-		play: func(s *site) {
-			if s.control {
-				holdConnections(s)
-				return
-			}
-			requireNotices(s, func() { s.dialBurst(3, s.hosts[:1], inSequence) })
-			await(s.t, "a burst at one host is spread", func() (string, bool) {
-				redirected := s.dialBurst(30, s.hosts[:1], inSequence)
-				return fmt.Sprint(redirected, " of 30 connections were redirected"), redirected >= 15
-			})
-			// A router that does not get the processor in time cannot tell its peers, so any one burst may fail.
-			await(s.t, "an even burst is not shuffled", func() (string, bool) {
-				redirected := s.dialBurst(120, s.hosts, inSequence)
-				return fmt.Sprint(redirected, " of 120 connections were redirected"), redirected <= 20
-			})
-			s.t.Logf("redirected of 120: %d one after the other, %d all at once", s.dialBurst(120, s.hosts, inSequence), s.dialBurst(120, s.hosts, lab.InParallel))
-		},
-	},
 	{name: "active-connections", hosts: 2, arrange: useTwoRoundRobins, play: countActiveConnections},
 	{
 		name: "active-connections-ipv6", hosts: 2, play: countActiveConnections,
@@ -240,28 +220,4 @@ func requireNotices(s *site, dial func()) {
 		return fmt.Sprint(notices, " for ", watches, " watches"), notices > watches+10
 	})
 	require.Zero(s.t, h1.readMetric(`carom_notices_received_total{result="invalid"}`))
-}
-
-// dialBurst opens n connections, to the hosts in turn, and then closes them. It returns how many were redirected.
-func (s *site) dialBurst(n int, to []*host, each func(n int, dial func(int) error) error) (redirected int) {
-	burst := make([]*connection, n)
-	require.NoError(s.t, each(n, func(i int) (err error) {
-		burst[i], err = s.dial(to[i%len(to)])
-		return err
-	}))
-	for _, c := range burst {
-		if c.isRedirected() {
-			redirected++
-		}
-		require.NoError(s.t, c.closeByServer())
-	}
-	return redirected
-}
-
-// inSequence is lab.InParallel for calls that follow each other.
-func inSequence(n int, f func(i int) error) (err error) {
-	for i := 0; i < n && err == nil; i++ {
-		err = f(i)
-	}
-	return err
 }

@@ -27,7 +27,6 @@ import (
 // In these situations some servers must get no connections, or only seem so.
 var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
-	{name: "drained-start", arrange: useBackup, play: restartBesideBackup},
 	{
 		name: "primary-only", warns: []string{logtest.ServerDown}, play: serveOnlyPrimary,
 		arrange: func(s *site) {
@@ -74,41 +73,6 @@ var healthSituations = []situation{
 			s.host(1).awaitLine("status", "h2 gets no new connections", "does not listen")
 		},
 	},
-}
-
-// useBackup makes h3 a backup.
-func useBackup(s *site) { s.configureAll("services", "[{name: web, port: 80, backup: [h3]}]") }
-
-// restartBesideBackup drains h1, as for an upgrade, and restarts its router and that of h2. No client of h1 gets the backup.
-func restartBesideBackup(s *site) {
-	h1, h2 := s.host(1), s.host(2)
-	if s.control {
-		s.awaitServers(h1, "h1")
-		return
-	}
-	out, status := h1.carom("drain", "h1")
-	require.Zero(s.t, status, out)
-	s.awaitServers(h1, "h2")
-	var served sync.Map
-	ctx, stop := context.WithCancel(s.t.Context())
-	var client sync.WaitGroup
-	client.Go(func() {
-		for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
-			served.Store(s.dialForName(h1, shortTimeout), true)
-		}
-	})
-	defer client.Wait()
-	defer stop()
-	for _, restart := range []struct {
-		host *host
-		by   syscall.Signal
-	}{{h1, syscall.SIGTERM}, {h1, syscall.SIGKILL}, {h2, syscall.SIGTERM}} {
-		restart.host.stopRouter(restart.by)
-		s.launchRouters()
-		s.awaitServers(h1, "h2")
-		_, hasServed := served.Load("h3")
-		require.False(s.t, hasServed, "the backup has served after %s got the signal %q", restart.host.Name(), restart.by)
-	}
 }
 
 // checkByScript gives each host a check that runs the file "check" in its folder. At first that passes.

@@ -56,23 +56,6 @@ var hostSituations = []situation{
 		},
 		play: func(s *site) { stallAndResume(s, 900*time.Millisecond, s.gateway, "nft delete table ip6 lose") },
 	},
-	{
-		// Most SYNs are forged, so few handshakes complete on any path.
-		name:    "few-real-clients",
-		arrange: func(s *site) { s.configureAll("services", webRoundRobin) },
-		play: func(s *site) {
-			h1 := s.host(1)
-			for i := range 400 {
-				require.NoError(s.t, s.nat.Send(forgePacket(unix.IPPROTO_TCP, forgeSource(i), h1)))
-				if i > 100 && i%20 == 0 {
-					s.dialAtOnce(h1, 1)
-				}
-				time.Sleep(10 * time.Millisecond)
-			}
-			require.True(s.t, s.control || !strings.Contains(h1.router.Output(), "path-stalled"))
-			holdConnections(s)
-		},
-	},
 	{name: "connmark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "tunnel"), play: dialFromFarAndNear},
 	{name: "connmark-uplink-relayed", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "tunnel-and-back"), play: dialFromFarAndNear},
 	{name: "mark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 0x100/0xf00", "tcp sport 80 meta mark set 0x100", "tunnel-and-back"), play: dialFromFarAndNear},

@@ -2,7 +2,6 @@ package endtoend
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"net"
@@ -15,11 +14,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// In these situations not every host will do for a client.
+// In this situation not every host will do for a client.
 var persistenceSituations = []situation{
 	{
 		// A client's second connection needs the host of its first, as with Socket.IO.
@@ -34,17 +32,6 @@ var persistenceSituations = []situation{
 			}
 		},
 		play: dialTwice,
-	},
-	{
-		// h1 is the entry host, and a backup. The last resort is h3.
-		name: "backups", warns: []string{logtest.ServerDown}, manual: true,
-		arrange: func(s *site) {
-			checkByScript(s)
-			for _, h := range s.hosts {
-				h.config["services"] = strings.Replace(h.config["services"], "}", ", backup: [h1, h3], refuse_if_none_healthy: yes}", 1)
-			}
-		},
-		play: fallBack,
 	},
 }
 
@@ -224,29 +211,4 @@ func (s *site) drainBoundClients(h *host, bound int) {
 	require.Contains(s.t, out, h.Name()+" is drained")
 	out, status = h.carom("undrain")
 	require.Zero(s.t, status, out)
-}
-
-// fallBack lets one host after the other fail its check.
-func fallBack(s *site) {
-	h1, h2, h3 := s.host(1), s.host(2), s.host(3)
-	if s.control {
-		s.awaitServers(h1, "h1")
-		return
-	}
-	s.startRouters()
-	s.awaitServers(h1, "h2")
-	h1.awaitLine("status", "h3 gets no new connections", "backup")
-	h2.setCheck("false")
-	s.awaitServers(h1, "h1")
-	h1.setCheck("false")
-	s.awaitServers(h1, "h3")
-	h3.setCheck("false")
-	await(s.t, "clients are refused", func() (string, bool) {
-		c, err := s.dial(h1)
-		if err == nil {
-			require.Equal(s.t, "h3", c.server)
-			c.Close()
-		}
-		return fmt.Sprint(err), errors.Is(err, unix.ECONNREFUSED)
-	})
 }

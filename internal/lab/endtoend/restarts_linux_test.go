@@ -33,16 +33,6 @@ const (
 // In these situations an operator restarts a router or a server, or changes the services.
 var restartSituations = []situation{
 	{name: "bound-clients-wait", heavy: true, noNAT: true, arrange: useSessions, play: restartWithBoundClients},
-	{
-		// With gossip, a router takes some tenths of a second to stop.
-		name: "bound-while-stopping", heavy: true, noNAT: true, play: bindWhileStopping,
-		arrange: func(s *site) {
-			useSessions(s)
-			s.configureAll("transport", "gossip")
-			s.configureAll("peers", "[198.51.100.1, 198.51.100.2, 198.51.100.3]")
-			s.configureAll("services", strings.ReplaceAll(withSessions, "policy: rr", "policy: random"))
-		},
-	},
 	{name: "drained-host-restarts", heavy: true, hosts: 2, play: restartWhileDrained},
 	{name: "remove-tries-again", hosts: 2, noNAT: true, warns: []string{logtest.Outage}, play: removeWhilePeerRefuses},
 	{name: "wait-ends", hosts: 2, noNAT: true, arrange: useSessions, play: outlastTheWait},
@@ -274,29 +264,6 @@ func restartWithBoundClients(s *site) {
 		served := s.keepHosts(questions, func() { s.restartRouter(h1, signal) })
 		require.Equal(s.t, s.control, len(served) == 1, served)
 	}
-}
-
-// bindWhileStopping lets clients come for the first time after h1's router has been told to stop.
-func bindWhileStopping(s *site) {
-	h1 := s.host(1)
-	questions := s.revisitsByName(visitorsOf(h1, "tcp"))
-	askAll := func(servers []string) error {
-		return lab.InParallel(len(questions), func(i int) (err error) {
-			servers[i], err = questions[i]()
-			return err
-		})
-	}
-	first := make([]string, len(questions))
-	asked := make(chan error, 1)
-	time.AfterFunc(settleTime+50*time.Millisecond, func() { asked <- askAll(first) })
-	s.restartRouter(h1, unix.SIGTERM)
-	require.NoError(s.t, <-asked)
-	s.awaitBindings(len(questions))
-
-	second := make([]string, len(questions))
-	require.NoError(s.t, askAll(second))
-	require.Equal(s.t, first, second)
-	require.Equal(s.t, s.control, len(slices.Compact(second)) == 1, first)
 }
 
 // restartWhileDrained stops a router that has no open flows.

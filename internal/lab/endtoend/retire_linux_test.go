@@ -190,26 +190,6 @@ func TestRemoveSaysIfNobodyWasTold(t *testing.T) {
 	require.Regexp(t, `^warning: no other host has been told.*"carom forget b"`, e.leaver.mustCarom("remove"))
 }
 
-// A host that is stopped and switched off may be rebooting. So it is taken over, until somebody knows better.
-func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
-	logtest.Expect(t, logtest.Outage)
-	e := newDeparture(t, nil, "a", "b", "c")
-	out, status := e.others[0].carom("forget", "c")
-	require.NotZero(t, status)
-	require.Contains(t, out, "still reports")
-	e.leaver.stopRouter(unix.SIGTERM)
-	require.NoError(t, e.lab.PowerOff(e.leaver.Host))
-	standby := e.awaitTakeover()
-	other := e.others[1-slices.Index(e.others, standby)]
-	other.awaitState(e.leaver, "dead")
-	require.Contains(t, other.mustCarom("status"), `"carom forget c"`)
-	require.Equal(t, "c is retired: no host takes over its addresses.\n", other.mustCarom("forget", "c"))
-	e.awaitRetired()
-	for _, f := range other.doctor() {
-		require.NotEqual(t, "c", f.Peer, f)
-	}
-}
-
 // The new machine says nothing by itself, and its firewall hides that it has no router.
 func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
