@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -33,6 +34,9 @@ type Run struct {
 	runLoop      func(ctx context.Context, workersEnded <-chan struct{}) error // loop.runAndLeave
 	// CloseParts closes the parts once, apart from the dialer. Execute does that itself, unless a panic has left it stuck.
 	CloseParts func() error
+
+	// isRestartable says that the last heartbeat has renewed the wait of new flows for the next router.
+	isRestartable atomic.Bool
 }
 
 // Execute runs the router until closed is closed, a part fails or ctx is done; only the failure is an error. It returns when all
@@ -349,6 +353,7 @@ func (r *Run) sendHeartbeat(now time.Time) {
 		}
 	}
 	r.parts.Datapath.Heartbeat()
+	r.isRestartable.Store(st.hasWiredWait)
 }
 
 // A stack is the Stack of a router's packet loop.

@@ -35,6 +35,8 @@ type loopState struct {
 	inUse    map[string]bool // the peers that serve flows of this host, or lately did
 	joining  bool            // the node may not have heard all its peers yet
 	shutdown shutdownState
+	// hasWiredWait says that the datapath has been given Summary.RenewsWait, and that no bindings are still to come.
+	hasWiredWait bool
 	// finishesRequests is datapath.State.FinishesRequests. It is set when a program closes its node.
 	finishesRequests bool
 	// refreshed is when the rounds last rebuilt the pickers. It is zero before the first round and after the last.

@@ -114,6 +114,7 @@ func (r *Run) Status() status.Status {
 	s.WhyNotBPF = r.parts.WhyNotBPF
 	s.NoTakeover = st.noTakeover
 	s.PrivilegeWarning = st.privilegeLoss.Warning
+	s.Restartable = r.isRestartable.Load()
 	s.LastBehind = r.lag.Last()
 	s.Limits = make(map[string]status.Limit)
 	for name, record := range r.pollLimits(st, time.Now()) { // The loop's last poll may have missed the latest refusals.
