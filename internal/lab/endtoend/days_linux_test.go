@@ -24,7 +24,7 @@ type action struct {
 var actions = []action{
 	{"upgrade", func(s *site, h *host) { s.restartRouter(h, unix.SIGTERM) }},
 	{"upgrade all hosts at once", func(s *site, _ *host) {
-		time.Sleep(settleTime)
+		s.awaitRestartable()
 		s.stopRouters(unix.SIGTERM)
 		s.startRouters()
 	}},
@@ -47,7 +47,7 @@ var actions = []action{
 	{"upgrade h1 while it is drained", func(s *site, _ *host) {
 		h1 := s.host(1)
 		h1.drain()
-		time.Sleep(settleTime)
+		s.awaitRestartable()
 		h1.stopRouter(unix.SIGTERM)
 		s.launchRouters()
 		require.Equal(s.t, 4, s.dialAtOnce(h1, 4))

@@ -26,7 +26,9 @@ var hostSituations = []situation{
 		play: func(s *site) {
 			holdConnections(s)
 			s.host(1).shell("ip link set cable down")
-			time.Sleep(settleTime)
+			if !s.control {
+				s.host(1).awaitLog("address-gone")
+			}
 			s.exchangeOnAll()
 			holdConnections(s)
 		},

@@ -79,9 +79,13 @@ func (h *host) startHTTP3() *lab.Process {
 
 // askByHTTP3 returns who serves one of the clients of addClients at a host, or "" if nobody does.
 func (s *site) askByHTTP3(client int, entry *host) string {
+	return s.askByHTTP3Within(clientTimeout, client, entry)
+}
+
+func (s *site) askByHTTP3Within(patience time.Duration, client int, entry *host) string {
 	folder := s.t.TempDir()
 	s.client.shell(fmt.Sprintf("ip route replace %v via 192.168.1.1 src 192.168.1.%d", entry.Addr4(), 100+client))
-	s.client.execute(exec.Command("gtlsclient", "-q", "--exit-on-all-streams-close", "--handshake-timeout=4s",
+	s.client.execute(exec.Command("gtlsclient", "-q", "--exit-on-all-streams-close", "--handshake-timeout="+patience.String(),
 		"--download", folder, entry.Addr4().String(), "80", "https://site/name"))
 	name, _ := os.ReadFile(filepath.Join(folder, "name"))
 	return string(name)
@@ -127,13 +131,17 @@ func changeProtocols(s *site) {
 	maps.DeleteFunc(bound, func(_ int, server string) bool { return server == "h1" })
 	require.NotEmpty(s.t, bound)
 	s.failHost(h1)
-	time.Sleep(settleTime)
+	for _, h := range s.hosts[1:] {
+		h.awaitMetric(`carom_peer_taken_over{peer="h1"}`, 1)
+	}
 	requireBound("after a takeover")
 
 	client := slices.Min(slices.Collect(maps.Keys(bound)))
 	require.NoError(s.t, quicServers[bound[client]].Signal(unix.SIGKILL))
 	<-quicServers[bound[client]].Ended()
-	time.Sleep(settleTime)
-	require.Empty(s.t, s.askByHTTP3(client, h1), "no other host has the session")
+	for _, h := range s.hosts[1:] {
+		h.awaitLine("status", bound[client]+" gets no new connections of h3", h.Name())
+	}
+	require.Empty(s.t, s.askByHTTP3Within(4*time.Second, client, h1), "no other host has the session")
 	require.Equal(s.t, bound[client], askByTCP(client, h1), "a datagram moves no TCP client")
 }

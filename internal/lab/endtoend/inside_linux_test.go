@@ -65,7 +65,7 @@ var insideSituations = []situation{
 func dialFromInside(s *site, inside machine) {
 	h1, outside := s.host(1), s.client
 	s.awaitChoice("web")
-	time.Sleep(settleTime)
+	time.Sleep(2 * time.Second) // Nothing shows when h1 has h2's report of its new addresses.
 	s.client = inside
 	served := s.countServers(h1, 18)
 	require.Equal(s.t, 18, served["h1"]+served["h3"], served)

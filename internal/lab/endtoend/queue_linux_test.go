@@ -13,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -80,7 +79,7 @@ var queuedAtDrainedHost = limitedSituation("queued-at-drained-host", 2, 1, func(
 // The servers are full, with local and redirected clients. Further ones dial before a restart, and while no router runs.
 var queuedThroughRestart = limitedSituation("queued-through-restart", 2, 2, func(s *site) {
 	h1 := s.host(1)
-	time.Sleep(settleTime) // a router that ends just as it joins leaves no wait for the next one
+	s.awaitRestartable()
 	b := s.newBurst()
 	b.dial(h1, h1.Addr4(), 4)
 	served := b.take(4)

@@ -13,7 +13,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -63,7 +62,7 @@ func (s *site) startRecipe(service string) {
 	s.useRecipe(service)
 	s.launchRouters()
 	s.host(2).awaitLine("status", "Paths between hosts: 6 by link.")
-	time.Sleep(settleTime)
+	s.awaitAllJoined()
 	s.awaitDoctor(service, false)
 }
 

@@ -210,7 +210,8 @@ func (s *site) keepHosts(questions []question, event func()) (served map[string]
 	return served
 }
 
-// requireServedAtOnce requires that a host itself accepts a client's first SYN.
+// requireServedAtOnce requires that a host itself accepts a client's first SYN. Call it only while no router
+// runs, since a router that starves makes clients retransmit, too.
 func (s *site) requireServedAtOnce(h *host, port uint16, why string) {
 	s.t.Helper()
 	c := s.dialAs(0, kind{"tcp", h.Addr4()}, port)
@@ -225,13 +226,21 @@ func (c *connection) countRetransmits(t *testing.T) uint32 {
 	return info.Total_retrans
 }
 
-// settleTime is how long a new router takes to renew the wait of its clients, and to copy their bindings to its peers.
-const settleTime = 2 * time.Second
+// awaitRestartable waits until the clients of each running router would wait for its successor. An earlier release
+// lacks the metric.
+func (s *site) awaitRestartable() {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		await(s.t, "the router of "+h.Name()+" may be restarted", func() (string, bool) {
+			return "", h.router == nil || !strings.Contains(h.scrape(), "\ncarom_router_restartable 0\n")
+		})
+	}
+}
 
-// restartRouter replaces a host's router, once that has settled.
+// restartRouter replaces a host's router.
 func (s *site) restartRouter(h *host, by unix.Signal) {
 	if !s.control {
-		time.Sleep(settleTime)
+		s.awaitRestartable()
 		h.stopRouter(by)
 		s.startRouters()
 	}
@@ -290,7 +299,7 @@ func outlastTheWait(s *site) {
 	const heartbeatExpiry = time.Second
 	web := kind{"tcp", h1.Addr4()}
 
-	time.Sleep(settleTime)
+	s.awaitRestartable()
 	require.NoError(s.t, h1.router.Signal(unix.SIGSTOP))
 	time.Sleep(heartbeatExpiry)
 	c := s.dialAs(0, web, 80)
@@ -299,7 +308,7 @@ func outlastTheWait(s *site) {
 	require.NoError(s.t, h1.router.Signal(unix.SIGCONT))
 	s.startRouters()
 
-	time.Sleep(settleTime)
+	s.awaitRestartable()
 	h1.stopRouter(unix.SIGKILL)
 	for waitEnds := time.Now().Add(flow.MaxRestartTime); time.Now().Before(waitEnds); {
 		h1.getsPriority = false // With priority, this loop would take a processor from the other tests.
@@ -311,8 +320,12 @@ func outlastTheWait(s *site) {
 	s.requireServedAtOnce(h1, 80, "routers that crash at their start do not prolong the wait")
 
 	s.launchRouters()
-	require.Zero(s.t, s.dialAs(0, web, 80).countRetransmits(s.t), "the next router does not begin the wait anew")
+	s.dialAs(0, web, 80)
+	require.Zero(s.t, h1.readMetric(droppedPackets), "the next router does not begin the wait anew")
 }
+
+// droppedPackets counts, among others, the SYNs that a router makes wait.
+const droppedPackets = `carom_packets_total{verdict="drop"}`
 
 func waitForNothing(s *site) {
 	h1 := s.host(1)
@@ -320,14 +333,14 @@ func waitForNothing(s *site) {
 		s.requireServedAtOnce(h1, 80, "without carom")
 		return
 	}
-	// While Linux adds a qdisc, it drops what the interface sends. A client that met this moment would retransmit its SYN.
-	h1.shell("tc qdisc add dev eth0 clsact")
 	pristine := h1.describeKernel()
 	h1.router = h1.spawnRouter()
-	for end := time.Now().Add(settleTime); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
-		s.requireServedAtOnce(h1, 80, "a first start")
-	}
 	require.True(s.t, h1.router.awaitStart(s.t))
+	await(s.t, "the first router has started", func() (string, bool) {
+		require.NoError(s.t, s.dialAs(0, kind{"tcp", h1.Addr4()}, 80).closeByServer())
+		return "", h1.readMetric("carom_router_restartable") == 1
+	})
+	require.Zero(s.t, h1.readMetric(droppedPackets), "a first start")
 	h1.stopRouter(unix.SIGTERM)
 	s.requireServedAtOnce(h1, 80, "a cluster of one")
 	require.Equal(s.t, pristine, h1.describeKernel())
@@ -335,7 +348,7 @@ func waitForNothing(s *site) {
 	s.startRouters()
 	_, err := s.visit(visitor{kind: kind{"tcp", h1.Addr4()}}, 80)
 	require.NoError(s.t, err)
-	time.Sleep(settleTime)
+	s.awaitRestartable()
 	h1.stopRouter(unix.SIGTERM)
 	require.NotEqual(s.t, pristine, h1.describeKernel(), "the persistent services wait")
 	s.requireServedAtOnce(h1, ordinaryPort, "an ordinary service")
@@ -394,7 +407,7 @@ func refuseDatagrams(s *site) {
 		want = "h3"
 		s.launchRouters()
 		h1.awaitLine("status", "Paths between hosts: 18 by link.")
-		time.Sleep(settleTime)
+		s.awaitAllJoined()
 	}
 	for _, v := range visitorsOf(h1, "udp") {
 		server, err := s.visit(v, 80)
@@ -420,7 +433,7 @@ func rebootWhileRouterIsAway(s *site) {
 	out, status := h1.carom("guard")
 	require.Zero(s.t, status, out)
 	h1.startRouter()
-	time.Sleep(settleTime)
+	h1.awaitPeers(1)
 
 	servers := make([]string, len(sessions))
 	h2.router = h2.spawnRouter()

@@ -215,6 +215,15 @@ func (s *site) startRouters() {
 	s.awaitNoNewHost()
 }
 
+// awaitAllJoined is the wait of startRouters for a cluster in which some servers are unhealthy.
+func (s *site) awaitAllJoined() {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		h.awaitPeers(len(s.hosts) - 1)
+	}
+	s.awaitNoNewHost()
+}
+
 // awaitNoNewHost waits until each policy may use all hosts that have joined. A policy learns of a host only when the
 // paths to it have been probed and its picker is rebuilt, which takes longer on a busy machine.
 func (s *site) awaitNoNewHost() {
@@ -226,11 +235,11 @@ func (s *site) awaitNoNewHost() {
 	})
 }
 
-// excludesNewHost reports whether a host's policy leaves out a host that has not joined yet, or was not probed yet.
+// excludesNewHost reports whether a host's policy leaves out a host that has not joined, or was not probed or checked yet.
 func excludesNewHost(h inspect.Host) bool {
 	return slices.ContainsFunc(h.Exclusions, func(x checks.Exclusion) bool {
 		reason := eligibility.Reason(x.Reason)
-		return reason == eligibility.Joining || reason == eligibility.Unprobed
+		return reason == eligibility.Joining || reason == eligibility.Unprobed || reason == eligibility.Unchecked
 	})
 }
 
