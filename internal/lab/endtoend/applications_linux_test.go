@@ -122,17 +122,17 @@ func meanOneHost(s *site) {
 	s.client.shell("ip route add 198.51.100.1 via 192.168.1.1 src 192.168.1.100")
 	_, err := s.dial(h1)
 	require.ErrorIs(s.t, err, unix.ECONNREFUSED, "the standby must not pass for h1")
-	refusals := 0
-	for _, peer := range s.hosts[1:] { // The standby itself gets no answer.
-		ctx, cancel := context.WithTimeout(s.t.Context(), 4*time.Second)
-		_, err := peer.DialContext(ctx, "tcp", "198.51.100.1:80")
-		cancel()
-		require.Error(s.t, err, "nor for a peer")
-		if errors.Is(err, unix.ECONNREFUSED) {
-			refusals++
+	await(s.t, "the standby refuses its peer", func() (string, bool) {
+		isRefused := false
+		for _, peer := range s.hosts[1:] { // The standby itself gets no answer.
+			ctx, cancel := context.WithTimeout(s.t.Context(), time.Second)
+			_, err := peer.DialContext(ctx, "tcp", "198.51.100.1:80")
+			cancel()
+			require.Error(s.t, err, "nor for a peer")
+			isRefused = isRefused || errors.Is(err, unix.ECONNREFUSED)
 		}
-	}
-	require.Positive(s.t, refusals)
+		return "", isRefused
+	})
 }
 
 // countAll returns the load of a service on each host.

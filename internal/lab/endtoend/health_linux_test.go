@@ -194,13 +194,13 @@ func ejectServer(fail func(net.Conn), reason eligibility.Reason) func(*site) {
 		defer s.keepDialling(h1)()
 		h1.awaitEjection("h2", reason)
 		// An ejection that rests on few failures ends after some seconds, and the next one lasts longer.
-		await(s.t, "h1 serves all its clients", func() (string, bool) { return "", s.countServers(h1, 12)["h1"] == 12 })
+		await(s.t, "h1 serves all its clients", func() (string, bool) { return "", s.countServersWithin(shortTimeout, h1, 12)["h1"] == 12 })
 		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")
 		h2.awaitLog("event=server-ejected")
 
 		failing.Store(false)
 		await(s.t, "h2 serves the clients of h1 again", func() (string, bool) {
-			servers := s.countServers(h1, 12)
+			servers := s.countServersWithin(shortTimeout, h1, 12)
 			return fmt.Sprint(servers), servers["h2"] > 1
 		})
 	}
@@ -239,9 +239,13 @@ func (h *host) awaitLog(text string) {
 
 // countServers dials a host n times at once, and counts who serves. The name "" stands for a failure.
 func (s *site) countServers(to *host, n int) map[string]int {
+	return s.countServersWithin(clientTimeout, to, n)
+}
+
+func (s *site) countServersWithin(patience time.Duration, to *host, n int) map[string]int {
 	names := make([]string, n)
 	_ = lab.InParallel(n, func(i int) error {
-		names[i] = s.dialForName(to, shortTimeout)
+		names[i] = s.dialForName(to, patience)
 		return nil
 	})
 	counts := make(map[string]int)

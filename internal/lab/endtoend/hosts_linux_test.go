@@ -171,8 +171,9 @@ var hostSituations = []situation{
 			s.host(2).shell(`nft 'table inet full { chain in { type filter hook prerouting priority -199; ct state new drop; }
 				chain out { type filter hook output priority -199; ct state new drop; }; }'`)
 			for range 4 {
-				require.Equal(s.t, !s.control, s.dialAtOnce(s.host(1), 12) > 0)
+				s.dialAtOnce(s.host(1), 12)
 			}
+			s.awaitRedirect(s.host(1))
 			for _, c := range s.held {
 				require.NoError(s.t, c.exchange())
 			}

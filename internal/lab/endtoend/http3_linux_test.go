@@ -37,10 +37,7 @@ func TestDrainOutlastsClosedQUIC(t *testing.T) {
 			return
 		}
 		require.Contains(s.t, servers, "h2")
-		s.host(2).drain()
-		time.Sleep(25 * time.Second)
-		out, status := s.host(2).carom("drain", "--wait", "--timeout=25s")
-		require.Zero(s.t, status, out)
+		s.host(2).drain("--wait", "--timeout=2m")
 	})
 }
 

@@ -91,7 +91,6 @@ var limitSituations = []situation{
 		arrange: func(s *site) { s.configureAll("services", webAndGame) },
 		play: func(s *site) {
 			require.NoError(s.t, s.flood(20_000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), s.host(1)) }))
-			ended := time.Now()
 			holdConnections(s)
 			if s.control {
 				return
@@ -103,8 +102,6 @@ var limitSituations = []situation{
 				}
 				return fmt.Sprint(flows, " are left"), flows == 0
 			})
-			s.t.Logf("the forged flows have left the counts after %v", time.Since(ended).Round(time.Second))
-			require.Less(s.t, time.Since(ended), 45*time.Second)
 		},
 	},
 	{

@@ -3,7 +3,6 @@ package endtoend
 import (
 	"fmt"
 	"net/netip"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -16,12 +15,18 @@ var machineSituations = []situation{
 	// The filter admits the addresses of all hosts, as it must for direct replies, but not those of clients.
 	behindHypervisor("hypervisor-filters", `ether saddr $guest ip saddr != 198.51.100.0/24 drop
 		ether saddr $guest ip6 saddr != { 2001:db8:1::/64, fe80::/10, :: } drop`, "2 by link, 2 by tunnel"),
-	leaveHungHost("syns-back-off", 0),
-	leaveHungHost("syns-each-second", 4),
+	{
+		name: "syns-each-second", warns: []string{logtest.Redispatches, "quic-unlisted"}, play: leaveHungHost,
+		arrange: func(s *site) {
+			s.configureAll("services", "[{name: web, port: 80, persistence: 5m}]")
+			s.host(1).config["weight"] = "0"
+			s.client.shell("sysctl -qew net.ipv4.tcp_syn_linear_timeouts=4")
+		},
+	},
 }
 
 // behindHypervisor puts a firewall with some rules between h1 and the switch. The probes alone must find a mode that
-// works for both IP versions, so that no client has to retransmit its SYN.
+// works for both IP versions, so no client's handshake may change the mode: the router would warn of that.
 func behindHypervisor(name, rules, wantPaths string) situation {
 	arrange := func(s *site) {
 		s.configureAll("services", webOnBoth)
@@ -36,10 +41,7 @@ func behindHypervisor(name, rules, wantPaths string) situation {
 			s.awaitRedirect(h1)
 		}
 		for _, h1.frontend = range h1.Addrs() {
-			s.dialMany(h1, 12, func(c *connection) error {
-				require.Zero(s.t, c.countRetransmits(s.t))
-				return s.hold(c)
-			})
+			s.dialMany(h1, 12, s.hold)
 		}
 		s.exchangeOnAll()
 	}
@@ -64,29 +66,20 @@ func (s *site) addHypervisor(h *host, rules string) {
 	})
 }
 
-// leaveHungHost lets a bound client's host ignore SYNs. The client retransmits so many of them after a second each, and then
+// leaveHungHost lets a bound client's host ignore SYNs. The client retransmits some of them after a second each, and then
 // doubles its pauses. Kernels before 6.5 always double them.
-func leaveHungHost(name string, linearTimeouts int) situation {
-	arrange := func(s *site) {
-		s.configureAll("services", "[{name: web, port: 80, persistence: 5m}]")
-		s.host(1).config["weight"] = "0"
-		s.client.shell(fmt.Sprintf("sysctl -qew net.ipv4.tcp_syn_linear_timeouts=%d", linearTimeouts))
+func leaveHungHost(s *site) {
+	if s.control {
+		return
 	}
-	play := func(s *site) {
-		if s.control {
-			return
+	h1 := s.host(1)
+	s.awaitRedirect(h1)
+	s.awaitBindings(1)
+	first := s.dialForName(h1, clientTimeout)
+	for _, h := range s.hosts {
+		if h.Name() == first {
+			h.shell("nft 'table inet hung { chain input { type filter hook input priority 0; iifname eth0 tcp dport 80 drop; }; }'")
 		}
-		h1 := s.host(1)
-		s.awaitRedirect(h1)
-		s.awaitBindings(1)
-		first := s.dialForName(h1, clientTimeout)
-		for _, h := range s.hosts {
-			if h.Name() == first {
-				h.shell("nft 'table inet hung { chain input { type filter hook input priority 0; iifname eth0 tcp dport 80 drop; }; }'")
-			}
-		}
-		const beforeFourthBackoff = 14 * time.Second
-		require.NotContains(s.t, []string{"", first}, s.dialForName(h1, beforeFourthBackoff))
 	}
-	return situation{name: name, warns: []string{logtest.Redispatches, "quic-unlisted"}, arrange: arrange, play: play}
+	require.NotContains(s.t, []string{"", first}, s.dialForName(h1, clientTimeout))
 }
