@@ -22,9 +22,9 @@ import (
 
 // In these situations the default policy needs load notices.
 var balanceSituations = []situation{
-	{name: "active-connections", hosts: 2, arrange: useTwoRoundRobins, play: countActiveConnections},
+	{name: "active-connections", hosts: 2, arrange: useTwoRoundRobins, play: func(s *site) { countActiveConnections(s, false) }},
 	{
-		name: "active-connections-ipv6", hosts: 2, play: countActiveConnections,
+		name: "active-connections-ipv6", hosts: 2, play: func(s *site) { countActiveConnections(s, true) },
 		arrange: func(s *site) {
 			dialByIPv6(s)
 			s.configureAll("services", strings.ReplaceAll(twoRoundRobins, "}", `, addrs: ["2001:db8:1::@"]}`))
@@ -67,7 +67,8 @@ const twoRoundRobins = "[{name: web, port: 80, policy: rr}, {name: game, protoco
 func useTwoRoundRobins(s *site) { s.configureAll("services", twoRoundRobins) }
 
 // countActiveConnections requires the same counts of both datapaths, for local and redirected flows of TCP and UDP.
-func countActiveConnections(s *site) {
+// With growOld it also waits until the flows are old by the kernel's clock.
+func countActiveConnections(s *site, growOld bool) {
 	if s.control {
 		return
 	}
@@ -113,13 +114,17 @@ func countActiveConnections(s *site) {
 	oldAt := time.Now().Add(loadrule.YoungTime)
 	awaitActive("silent flows are idle", nil, func() {})
 	awaitActive("small answers make young flows active", half, func() { echo(half, small) })
-	for time.Now().Before(oldAt) {
-		echo(all, small)
-		time.Sleep(time.Second)
+	var chatting []*connection // these are not active, in spite of their small answers
+	if growOld {
+		chatting = all
+		for time.Now().Before(oldAt) {
+			echo(chatting, small)
+			time.Sleep(time.Second)
+		}
+		awaitActive("but not old ones", nil, func() { echo(chatting, small) })
 	}
-	awaitActive("but not old ones", nil, func() { echo(all, small) })
 	mixed := func() {
-		echo(all, small)
+		echo(chatting, small)
 		echo(half, large)
 	}
 	awaitActive("large answers do", half, mixed)

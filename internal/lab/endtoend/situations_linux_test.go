@@ -63,7 +63,7 @@ var situations = []situation{
 		play: func(s *site) {
 			holdConnections(s)
 			if !s.control {
-				require.Less(s.t, s.host(1).measureIdleRouter(), 150, "the most memory that the router has taken, in MB")
+				require.Less(s.t, s.host(1).readPeakMemory(), 150, "the most memory that the router has taken, in MB")
 			}
 		},
 	},
@@ -264,21 +264,10 @@ func (h *host) pinForeignMaps(names ...string) {
 	}
 }
 
-// measureIdleRouter logs what the router takes for some seconds, and returns the most memory that it has
-// ever had, in MB.
-func (h *host) measureIdleRouter() (megabytes int) {
-	const seconds = 5
-	proc := fmt.Sprintf("/proc/%d/", h.router.Cmd.Process.Pid)
-	ticks := func() int { // hundredths of a second
-		n, err := strconv.Atoi(strings.TrimSpace(h.shell("awk '{print $14 + $15}' " + proc + "stat")))
-		require.NoError(h.t, err)
-		return n
-	}
-	before := ticks()
-	time.Sleep(seconds * time.Second)
-	percent := float64(ticks()-before) / seconds
-	kilobytes, err := strconv.Atoi(regexp.MustCompile(`\d+`).FindString(h.shell("grep VmHWM " + proc + "status")))
+// readPeakMemory returns the most memory that the router has ever had.
+func (h *host) readPeakMemory() (megabytes int) {
+	line := h.shell(fmt.Sprintf("grep VmHWM /proc/%d/status", h.router.Cmd.Process.Pid))
+	kilobytes, err := strconv.Atoi(regexp.MustCompile(`\d+`).FindString(line))
 	require.NoError(h.t, err)
-	h.t.Logf("the idle router takes %.1f %% of a core, and has taken %d MB at most", percent, kilobytes/1024)
 	return kilobytes / 1024
 }

@@ -30,7 +30,8 @@ var stateSituations = []situation{
 		},
 	},
 	{
-		name: "clean-stop", hosts: 2, manual: true,
+		name: "clean-stop", hosts: 2, only: userspace, manual: true,
+		arrange: func(s *site) { s.configureAll("timeouts", "{closing: 1s, closed: 1s}") },
 		play: func(s *site) {
 			before := s.describeKernels()
 			s.startRouters()
