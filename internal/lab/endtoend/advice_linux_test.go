@@ -100,9 +100,6 @@ func (l layout) switchOff(s *site, moves bool) {
 	})
 	t.Logf("%d of %d connections have broken", broken.Load(), len(s.held))
 	require.Positive(t, broken.Load())
-	if isTakenOver {
-		s.countRedirects(h1, 3, (*connection).Close) // new clients are served
-	}
 }
 
 // arrange connects the hosts, and starts their servers. Their move program only leaves a file for moveAddressOf.

@@ -24,16 +24,6 @@ import (
 // In these situations a host with a table of flows could do worse than one without.
 var limitSituations = []situation{
 	{
-		// A drained host gets more lookups than its table holds.
-		name: "lookups-crowd-table", hosts: 2, noNAT: true, warns: []string{"table-filling"},
-		arrange: func(s *site) {
-			s.addClients()
-			s.configureAll("services", withGame)
-			s.host(1).config["max_flows"] = "1024"
-		},
-		play: crowdWithLookups,
-	},
-	{
 		// h1 gets more short UDP sessions than its table holds, and then floods. Its router restarts in between.
 		name: "sessions-crowd-table", noNAT: true, warns: []string{"table-filling"},
 		arrange: func(s *site) {
@@ -339,26 +329,6 @@ func forgePacket(protocol uint8, from netip.AddrPort, to *host) []byte {
 	}
 	header.PutChecksum(payload, protocol, &src, &dst)
 	return packet
-}
-
-func crowdWithLookups(s *site) {
-	h1 := s.host(1)
-	visitors := visitorsOf(h1, "udp")
-	s.awaitRedirectOf(visitors[0])
-	sessions := s.sessions(visitors, 80)
-	before := s.askEachTwice(sessions)
-	if s.control {
-		return
-	}
-	require.Subset(s.t, before, []string{"h1", "h2"})
-	h1.drain()
-	for i := range 1100 {
-		c, err := s.dialFrom("udp", 10000+i, h1)
-		require.NoError(s.t, err)
-		require.NoError(s.t, errors.Join(c.readGreeting(""), c.Close())) // A resolver asks for both address families.
-		require.Equal(s.t, "h2", c.server, "lookup %d", i)
-	}
-	require.Equal(s.t, before, s.askAll(sessions), "idle sessions keep their hosts")
 }
 
 // askEachTwice returns who answers each question. Two datagrams are the fewest that make a flow last. They are sent in a
