@@ -117,6 +117,7 @@ func playDay(s *site, random *rand.Rand) {
 	require.NotContains(s.t, s.keepHosts(bound, func() {}), "h1")
 	s.dialMany(h1, 6, s.hold)
 	servers := s.holdCrowd(h1)
+	s.awaitBindings(len(bound) + len(servers) + 1) // One more has made the held connections.
 	h1.undrain()
 
 	s.keepHosts(slices.Concat(bound, sessions), func() {
