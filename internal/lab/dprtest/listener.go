@@ -31,16 +31,24 @@ func Listen(addr netip.AddrPort) *Listener {
 
 // Dial connects to the listener from an address. It does not block. A closed listener refuses the connection.
 func (l *Listener) Dial(from netip.Addr) (net.Conn, error) {
+	caller := &conn{addr: netip.AddrPortFrom(from, 1024), changed: sync.NewCond(new(sync.Mutex))}
+	caller.peer = &conn{addr: l.addr, peer: caller, changed: caller.changed}
+	if !l.Offer(caller.peer) {
+		return nil, &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+	}
+	return caller, nil
+}
+
+// Offer queues a connection of any kind for Accept, unless the listener is closed. It reports whether it has.
+func (l *Listener) Offer(c net.Conn) bool {
 	l.changed.L.Lock()
 	defer l.changed.L.Unlock()
 	if l.closed {
-		return nil, &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+		return false
 	}
-	caller := &conn{addr: netip.AddrPortFrom(from, 1024), changed: sync.NewCond(new(sync.Mutex))}
-	caller.peer = &conn{addr: l.addr, peer: caller, changed: caller.changed}
-	l.backlog = append(l.backlog, caller.peer)
+	l.backlog = append(l.backlog, c)
 	l.changed.Broadcast()
-	return caller, nil
+	return true
 }
 
 // Accept waits for the next connection.
@@ -64,12 +72,13 @@ func (l *Listener) Addr() net.Addr { return net.TCPAddrFromAddrPort(l.addr) }
 // Close closes the listener, and the connections that have not been accepted.
 func (l *Listener) Close() error {
 	l.changed.L.Lock()
-	defer l.changed.L.Unlock()
-	for _, c := range l.backlog {
-		_ = c.Close()
-	}
+	backlog := l.backlog
 	l.backlog, l.closed = nil, true
 	l.changed.Broadcast()
+	l.changed.L.Unlock() // A connection's Close may need a lock that a caller of Offer holds.
+	for _, c := range backlog {
+		_ = c.Close()
+	}
 	return nil
 }
 

@@ -1,13 +1,12 @@
 package chaos
 
 import (
-	"net"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // This file has the LAN, and the routers' UDP sockets. The callers of the world's methods hold its lock.
@@ -72,60 +71,11 @@ func (w *world) reach(from *kernel, to netip.Addr) *kernel {
 	return nil
 }
 
-// A queue holds what a socket or a device has received. It needs no lock.
-type queue[T any] struct {
-	items     chan T
-	closed    chan struct{}
-	closeOnce sync.Once
-}
-
-func newQueue[T any]() *queue[T] {
-	return &queue[T]{items: make(chan T, 256), closed: make(chan struct{})}
-}
-
-// put adds an item unless the queue is full, and reports whether the queue is open.
-func (q *queue[T]) put(item T) (isOpen bool) {
-	select {
-	case <-q.closed:
-		return false
-	default:
-	}
-	select {
-	case q.items <- item:
-	default:
-	}
-	return true
-}
-
-func (q *queue[T]) get() (item T, err error) {
-	select {
-	case item = <-q.items:
-	case <-q.closed:
-		err = net.ErrClosed
-	}
-	return item, err
-}
-
-func (q *queue[T]) Close() error {
-	q.closeOnce.Do(func() { close(q.closed) })
-	return nil
-}
-
-type datagram struct {
-	data []byte
-	from netip.AddrPort
-}
-
 // A udpSocket carries a router's tunnel or its reports.
 type udpSocket struct {
-	*queue[datagram]
+	*dprtest.Inbox
 	p    *process
 	port uint16
-}
-
-func (s udpSocket) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
-	d, err := s.get()
-	return copy(b, d.data), d.from, err
 }
 
 func (s udpSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
@@ -133,11 +83,12 @@ func (s udpSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) 
 	if p.w.blocksTunnel && s.port == gue.Port {
 		return len(b), nil
 	}
-	d := datagram{slices.Clone(b), netip.AddrPortFrom(p.addr(), s.port)}
+	from := netip.AddrPortFrom(p.addr(), s.port)
+	data := slices.Clone(b)
 	p.act(func() {
 		p.w.transmit(func() {
 			if k := p.w.reach(p.kernel, to.Addr()); k != nil && k.router != nil && !k.host.isDeaf {
-				k.router.udp[to.Port()].put(d)
+				k.router.udp[to.Port()].Offer(from, data)
 			}
 		})
 	})

@@ -3,7 +3,6 @@ package chaos
 import (
 	"bytes"
 	"context"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
@@ -11,6 +10,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/fakekernel"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/resolve"
@@ -31,7 +31,7 @@ type process struct {
 
 	tun      *fakekernel.TUN
 	udp      map[uint16]udpSocket // by port
-	listener listener
+	listener *dprtest.Listener
 	streams  []*stream
 	proxied  []netip.Addr // the addresses that it has taken over
 }
@@ -51,10 +51,10 @@ func (p *process) act(f func()) {
 func (p *process) OpenParts(sp *spec.Spec, _ *resolve.Cache) (platform.Parts, error) {
 	at := netip.AddrPortFrom(p.addr(), sp.TunnelPort)
 	p.tun = fakekernel.NewTUN(stackWriter{p})
-	p.listener = listener{newQueue[net.Conn](), net.TCPAddrFromAddrPort(at)}
+	p.listener = dprtest.Listen(at)
 	p.udp = make(map[uint16]udpSocket)
 	for _, port := range []uint16{sp.TunnelPort, sp.ReportPort} {
-		p.udp[port] = udpSocket{newQueue[datagram](), p, port}
+		p.udp[port] = udpSocket{dprtest.NewInbox(256), p, port}
 	}
 	tunnel, err := gue.Open(gue.Config{Addr: at, Conn: p.udp[sp.TunnelPort], Keys: sp.Keys})
 	if err != nil {

@@ -15,14 +15,6 @@ import (
 
 // This file has the TCP connections between routers: the control channel, and the pings.
 
-type listener struct {
-	*queue[net.Conn]
-	addr net.Addr
-}
-
-func (l listener) Accept() (net.Conn, error) { return l.get() }
-func (l listener) Addr() net.Addr            { return l.addr }
-
 // dial connects to a peer's listener. It retransmits a lost SYN every second.
 func (p *process) dial(ctx context.Context, to netip.AddrPort) (conn net.Conn, err error) {
 	for pause := 2 * wireDelay; conn == nil && err == nil; pause = time.Second {
@@ -46,7 +38,7 @@ func (p *process) shakeHands(to netip.Addr) (net.Conn, error) {
 	near := p.newStream()
 	far := peer.router.newStream()
 	near.other, far.other = far, near
-	if !peer.router.listener.put(far) {
+	if !peer.router.listener.Offer(far) {
 		return nil, syscall.ECONNREFUSED
 	}
 	return near, nil
@@ -158,5 +150,5 @@ func (s *stream) SetReadDeadline(t time.Time) error {
 
 func (s *stream) SetDeadline(t time.Time) error  { return s.SetReadDeadline(t) }
 func (*stream) SetWriteDeadline(time.Time) error { return nil } // Write never blocks
-func (s *stream) LocalAddr() net.Addr            { return s.p.listener.addr }
-func (s *stream) RemoteAddr() net.Addr           { return s.other.p.listener.addr }
+func (s *stream) LocalAddr() net.Addr            { return s.p.listener.Addr() }
+func (s *stream) RemoteAddr() net.Addr           { return s.other.p.listener.Addr() }
