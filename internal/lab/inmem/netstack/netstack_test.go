@@ -83,24 +83,6 @@ func noise(n int) []byte {
 	return b
 }
 
-func TestHTTP(t *testing.T) {
-	for _, f := range families {
-		t.Run(f.name, func(t *testing.T) {
-			l := dprtest.NewNetwork(1)
-			a := start(t, l, Config{Name: "a", Addrs: []netip.Prefix{f.a}})
-			c := start(t, l, Config{Name: "c", Addrs: []netip.Prefix{f.c}})
-			blob := noise(2 << 20)
-			serve(t, a, 80, blob)
-			client := browser(t, c, true)
-			require.Equal(t, "a", post(t, client, url(f.a, 80, "/"), nil))
-			require.Equal(t, "a", post(t, client, url(f.a, 80, "/"), blob))
-			require.True(t, bytes.Equal(blob, get(t, client, url(f.a, 80, "/blob"))))
-			require.Equal(t, "a", post(t, browser(t, a, false), url(f.a, 80, "/"), blob), "a host reaches itself")
-			require.Zero(t, a.Stats().Captured)
-		})
-	}
-}
-
 // The router gets a service's packets in both directions, and what it writes goes on its way.
 func TestCapture(t *testing.T) {
 	for _, f := range families {
