@@ -1,17 +1,14 @@
 package memnet
 
 import (
-	"context"
 	"net/netip"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -19,51 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/platform"
 )
-
-// withTwoNodes runs two nodes that list each other, after change has edited their configurations. The test
-// gets the first.
-func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Node)) {
-	synctest.Test(t, func(t *testing.T) {
-		bed, cfgs := newTestbed(t, 2), make([]node.Config, 2)
-		for i, m := range bed.machines {
-			cfgs[i] = m.config()
-			cfgs[i].Logger = logtest.New(t, m.name()).Logger()
-		}
-		change(&cfgs[0], &cfgs[1])
-		bed.network.SetFilter(nil) // it is for machines that were booted
-		var stacks, routers sync.WaitGroup
-		defer bed.network.Close()
-		defer stacks.Wait()
-		wired, unplug := context.WithCancel(t.Context())
-		defer unplug()
-		defer routers.Wait()
-		running, stop := context.WithCancel(t.Context())
-		defer stop()
-		stacks.Go(func() { must(bed.client.Run(wired)) })
-		var nodes []*node.Node
-		for _, cfg := range cfgs {
-			wire, stack := bed.join(cfg.ID, nil, cfg.Addr)
-			must(wire.Add(cfg.Addr))
-			stacks.Go(func() { must(stack.Run(wired)) })
-			at := netip.AddrPortFrom(cfg.Addr, gue.Port)
-			tunnelConn, err := stack.ListenPacket(at)
-			require.NoError(t, err)
-			tunnel, err := gue.Open(gue.Config{Addr: at, Conn: tunnelConn, Keys: cfg.Keys})
-			require.NoError(t, err)
-			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, reports.DefaultPort))
-			require.NoError(t, err)
-			ln, err := stack.Listen(gue.Port)
-			require.NoError(t, err)
-			n, err := startOn(cfg, platform.Parts{
-				Device: stack.TUN(), Replies: stack.Sender(), Tunnel: tunnel, Reports: reports, Listener: ln, Dial: (&memoryHost{stack: stack}).dial,
-			})
-			require.NoError(t, err)
-			routers.Go(func() { must(keep(n)(running)) })
-			nodes = append(nodes, n)
-		}
-		test(t, nodes[0])
-	})
-}
 
 // usesPeer lets ten seconds of the bubble's time pass, and reports whether the second host then gets connections.
 func usesPeer(n *node.Node) bool {
@@ -73,18 +25,21 @@ func usesPeer(n *node.Node) bool {
 
 func TestHostsNeedTheSameClusterName(t *testing.T) {
 	for _, name := range []string{"blue", "green", ""} {
-		withTwoNodes(t, func(a, b *node.Config) { a.Cluster, b.Cluster = "blue", name }, func(t *testing.T, n *node.Node) {
-			require.Equal(t, name == "blue", usesPeer(n), name)
-			require.Equal(t, name != "blue", statusOf(n).Reports.OtherCluster > 0, name)
+		synctest.Test(t, func(t *testing.T) {
+			clusterOf := map[string]string{"a": "blue", "b": name}
+			p, _ := startRing(t, 2, func(cfg *node.Config) { cfg.Cluster = clusterOf[cfg.ID] })
+			require.Equal(t, name == "blue", usesPeer(p.a.node), name)
+			require.Equal(t, name != "blue", statusOf(p.a.node).Reports.OtherCluster > 0, name)
 		})
 	}
 }
 
 // Being listed admits nobody, and no function starts a node without a key.
 func TestEveryClusterNeedsAKey(t *testing.T) {
-	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0] = strings.Repeat("ab", 16) }, func(t *testing.T, n *node.Node) {
-		require.False(t, usesPeer(n))
-		require.Positive(t, statusOf(n).Reports.UnknownKey)
+	synctest.Test(t, func(t *testing.T) {
+		p, _ := startRing(t, 2, func(cfg *node.Config) { cfg.Keys[0] = strings.Repeat(cfg.ID, 32) })
+		require.False(t, usesPeer(p.a.node))
+		require.Positive(t, statusOf(p.a.node).Reports.UnknownKey)
 	})
 	cfg := node.Config{ID: "a", Addr: netip.MustParseAddr("198.18.0.1")}
 	cfg.Keys = []string{""} // as from an unset variable

@@ -125,18 +125,3 @@ func runClient(args []string, out, errs io.Writer) int {
 	root.AddCommand(client.Commands(daemon.ExamineStopped)...)
 	return cli.Execute(context.Background(), root, args, out, errs)
 }
-
-// serveName runs a server that sends its host's ID, and keeps each connection until its client ends it.
-func serveName(t *testing.T, h *inmem.Host, id string) {
-	ln, err := h.ListenTCP(80)
-	require.NoError(t, err)
-	go func() {
-		for conn, err := ln.Accept(); err == nil; conn, err = ln.Accept() {
-			go func() {
-				defer conn.Close()
-				io.WriteString(conn, id)
-				io.Copy(io.Discard, conn)
-			}()
-		}
-	}()
-}

@@ -12,7 +12,7 @@ import (
 // Each Drain flag stops only what it names. Host a redirects everything to b.
 func TestDrainFlags(t *testing.T) {
 	withPair(t, func(t *testing.T, p *ring) {
-		open := p.redirected(80)
+		open := p.redirected()
 		p.await("a counts what b serves", func() bool { return statusOf(p.a.node).Conns == status.Conns{Redirected: 1} })
 		p.await("b counts it, too", func() bool { return statusOf(p.b.node).Conns == status.Conns{Served: 1} })
 		for _, tt := range []struct {
@@ -29,11 +29,7 @@ func TestDrainFlags(t *testing.T) {
 		} {
 			p.a.node.Drain(tt.a)
 			p.b.node.Drain(tt.b)
-			p.await(tt.name, func() bool {
-				c := p.connect(p.a.addrs[0], 80)
-				defer c.Close()
-				return c.served == tt.served
-			})
+			p.await(tt.name, func() bool { return p.whoServes() == tt.served })
 			require.Equal(t, status.Drain{NoNewFlows: tt.a&node.StopServing != 0, NoRedirects: tt.a&node.StopRedirecting != 0}, statusOf(p.a.node).Drain)
 			open.requireEcho()
 		}

@@ -3,7 +3,6 @@ package memnet
 import (
 	"context"
 	"encoding/json"
-	"io"
 	"net"
 	"net/http"
 	"net/netip"
@@ -17,10 +16,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/inmem/netstack"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // An insider is on the hosts' network and knows the cluster's key. It can send anything, and
@@ -28,21 +26,21 @@ import (
 type insider struct {
 	t     *testing.T
 	addr  netip.Addr
-	stack *netstack.Host
+	stack *inmem.Host
 	conn  reports.PacketConn
 	keys  *reports.Keyring
 	seq   atomic.Uint64
 }
 
-func newInsider(t *testing.T, network *dprtest.Network, addr netip.Addr) *insider {
+func newInsider(t *testing.T, p *ring) *insider {
 	t.Helper()
-	x := &insider{t: t, addr: addr, stack: newBubbleStack(network, "insider", addr, nil)}
+	addr := ringAddr(65)
+	x := &insider{t: t, addr: addr, stack: p.addHost("insider", addr)}
 	var err error
 	x.conn, err = x.stack.ListenPacket(netip.AddrPortFrom(addr, 6082))
 	require.NoError(t, err)
 	x.keys, err = reports.NewKeyring("00112233445566778899aabbccddeeff")
 	require.NoError(t, err)
-	x.run(x.stack.Run)
 	return x
 }
 
@@ -84,14 +82,14 @@ func newReport(id string, at netip.AddrPort, frontends ...netip.Addr) reports.Re
 func (x *insider) sendReport(r reports.Report, to *testNode) {
 	msg, err := r.Append(nil, x.keys)
 	require.NoError(x.t, err)
-	_, err = x.conn.WriteToUDPAddrPort(msg, netip.AddrPortFrom(to.addrs[0], 6082))
+	_, err = x.conn.WriteToUDPAddrPort(msg, netip.AddrPortFrom(to.cfg.Addr, 6082))
 	require.NoError(x.t, err)
 }
 
 // A replayed report neither adds a member nor fakes a restart, because its host must confirm it.
 func TestRecordedReports(t *testing.T) {
 	withPair(t, func(t *testing.T, p *ring) {
-		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
+		x := newInsider(t, p)
 		before := member(p.a.node, "b")
 		ahead := newReport("b", before.Node, before.Frontends...)
 		ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
@@ -120,7 +118,7 @@ func TestRecordedReports(t *testing.T) {
 // An invalid report from one peer does not affect the other peers.
 func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	withPair(t, func(t *testing.T, p *ring) {
-		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
+		x := newInsider(t, p)
 		at := netip.AddrPortFrom(x.addr, gue.Port)
 		reports := []reports.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
 		x.impersonate("other port", 7000)
@@ -146,26 +144,10 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 		})
 		p.await("a has heard it", func() bool { return member(p.a.node, reports[0].ID).ID != "" && member(p.a.node, wrong.ID).ID != "" })
 
-		c := newTestNode(t, p.network, "c", 3, 3, func(*node.Config) {})
-		c.cfg.Services[0].Policy = policies.Stay{}
-		x.run(c.stack.Run)
-		closeFirst(t, c.node)
-		c.echo(t, 80)
+		c := p.startNode(2, 3, func(*node.Config) {})
 		p.a.cfg.Peers = c.cfg.Peers
 		p.a.cfg.Services[0].Policy = dprtest.SendTo("c")
 		p.reconfigure(p.a)
-		p.await("a redirects connections to a host that came later", func() bool { return isServedBy(p, p.a, "c") })
+		p.await("a redirects connections to a host that came later", func() bool { return p.whoServes() == "c" })
 	})
-}
-
-// isServedBy reports whether a connection that is dialled at a host is served by another.
-func isServedBy(p *ring, to *testNode, by string) bool {
-	conn, err := p.dial(p.t.Context(), netip.AddrPortFrom(to.addrs[0], 80))
-	if err != nil {
-		return false
-	}
-	defer conn.Close()
-	name := make([]byte, 1)
-	_, err = io.ReadFull(conn, name)
-	return err == nil && string(name) == by
 }

@@ -2,7 +2,6 @@ package memnet
 
 import (
 	"io"
-	"net/netip"
 	"slices"
 	"sync"
 	"testing"
@@ -25,7 +24,7 @@ type busyConn struct {
 
 // dialBusy connects to a host, and sends traffic in both directions.
 func (p *ring) dialBusy(to *testNode, served string) *busyConn {
-	c := &busyConn{p.connect(to.addrs[0], 80), make(chan struct{}, 1), make(chan error, 1)}
+	c := &busyConn{p.connect(to), make(chan struct{}, 1), make(chan error, 1)}
 	require.Equal(p.t, served, c.served)
 	var running sync.WaitGroup
 	running.Go(func() { c.failed <- c.run() })
@@ -36,7 +35,7 @@ func (p *ring) dialBusy(to *testNode, served string) *busyConn {
 // dialReaders opens connections whose clients only read.
 func (p *ring) dialReaders(to *testNode, served string) (list []*busyConn) {
 	for range 2 {
-		c := &busyConn{connection: p.connect(to.addrs[0], 80), failed: make(chan error, 1)}
+		c := &busyConn{connection: p.connect(to), failed: make(chan error, 1)}
 		require.Equal(p.t, served, c.served)
 		go func() { _, err := c.Read(make([]byte, 1)); c.failed <- err }()
 		list = append(list, c)
@@ -141,5 +140,5 @@ func isReport(pkt []byte) bool {
 
 // owns reports whether an endpoint is one of the host's.
 func owns(e *dprtest.Endpoint, h *testNode) bool {
-	return slices.ContainsFunc(e.Addrs(), func(a netip.Addr) bool { return a == h.addrs[0] || a == h.cfg.Addr })
+	return slices.Contains(e.Addrs(), h.cfg.Addr)
 }

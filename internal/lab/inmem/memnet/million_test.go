@@ -3,6 +3,7 @@ package memnet
 import (
 	"context"
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -15,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab/bubble"
-	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -26,13 +26,8 @@ import (
 func (c *testbed) awaitTakeover(limit time.Duration) time.Duration {
 	began := time.Now()
 	for ; time.Since(began) < limit; time.Sleep(50 * time.Millisecond) {
-		for _, m := range c.machines {
-			m.mu.Lock()
-			proxies := len(m.proxied) > 0
-			m.mu.Unlock()
-			if proxies {
-				return time.Since(began)
-			}
+		if slices.ContainsFunc(c.machines, (*machine).isStandby) {
+			return time.Since(began)
 		}
 	}
 	return limit
@@ -216,15 +211,9 @@ func TestAStandbyCountsQuietLongLivedFlowsButNoOneShotOnes(t *testing.T) {
 				cfg.MoveAddr = func(context.Context, netip.Addr) error { return nil } // These hosts cannot proxy ARP.
 			}, new(policies.RoundRobin), new(policies.RoundRobin), new(policies.RoundRobin))
 			hosts := []*testNode{p.a, p.b, p.c}
-			for _, h := range hosts {
-				socket, err := h.stack.ListenPacket(netip.AddrPortFrom(h.addrs[0], 80))
-				require.NoError(t, err)
-				defer socket.Close()
-				go dprtest.ReplyWith(socket, "reply")
-			}
 			time.Sleep(2 * time.Second) // The hosts probe their paths.
 			for i := range 30 * len(hosts) {
-				flow, err := p.client.DialContext(t.Context(), "udp", netip.AddrPortFrom(hosts[i/30].addrs[0], 80).String())
+				flow, err := p.client.DialContext(t.Context(), "udp", netip.AddrPortFrom(hosts[i/30].cfg.Addr, 80).String())
 				require.NoError(t, err)
 				defer flow.Close()
 				for range tt.datagrams {

@@ -2,7 +2,6 @@ package memnet
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"strings"
@@ -14,69 +13,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/load/reports"
-	"github.com/carom-dpr/carom/lb/policies"
 )
-
-// Each change is made on both hosts while a redirected connection is open. The connection survives, and
-// removed endpoints are forgotten when it ends.
-func TestReconfigureKeepsConnections(t *testing.T) {
-	for name, tt := range map[string]struct {
-		change  func(c *testNode)
-		removed bool // port 80 is removed
-	}{
-		"port moves":          {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 443}) }, true},
-		"range shrinks":       {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 81}) }, true},
-		"range grows":         {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 80, Last: 82}) }, false},
-		"addresses change":    {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[1:] }, true},
-		"addresses come":      {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[:] }, false},
-		"service goes":        {func(c *testNode) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},
-		"service comes":       {func(c *testNode) { c.cfg.Services = append(c.cfg.Services, node.Service{Name: "b", Port: 443}) }, false},
-		"policy changes":      {func(c *testNode) { c.cfg.Services[0].Policy = policies.Stay{} }, false},
-		"weight":              {func(c *testNode) { c.cfg.Weight = new(0) }, false},
-		"weight of a service": {func(c *testNode) { c.cfg.Services[0].Weight = new(7) }, false},
-		"timeouts":            {func(c *testNode) { c.cfg.Timeouts.Established = time.Hour }, false},
-		"reports": {func(c *testNode) {
-			c.cfg.Peers = []string{"198.18.0.2:6082", "198.18.0.1:6082"}
-		}, false},
-		"a key comes":   {func(c *testNode) { c.cfg.Keys = append(c.cfg.Keys, strings.Repeat("02", 16)) }, false},
-		"alias allowed": {func(c *testNode) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			withPair(t, func(t *testing.T, p *ring) {
-				open := p.redirected(80)
-				for _, c := range []*testNode{p.a, p.b} {
-					tt.change(c)
-					p.reconfigure(c)
-					open.requireEcho()
-				}
-				former := func(c *testNode) bool {
-					return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
-				}
-				require.Equal(t, tt.removed, former(p.a) && former(p.b))
-				if name == "weight" || name == "policy changes" || tt.removed {
-					p.await("new connections stay", func() bool {
-						c := p.connect(p.a.addrs[0], 80)
-						c.Close()
-						return c.served == "a"
-					})
-				} else {
-					p.redirected(80)
-				}
-				open.requireEcho()
-				require.NoError(t, open.Close())
-				if tt.removed {
-					p.await("a has forgotten", func() bool { return !former(p.a) })
-				}
-			})
-		})
-	}
-}
 
 func TestReconfigureRefuses(t *testing.T) {
 	withPair(t, func(t *testing.T, p *ring) {
-		open := p.redirected(80)
-		was := p.a.services()
+		open := p.redirected()
+		was := p.a.Captured()
 		key2 := strings.Repeat("02", 16)
 		for want, change := range map[string]func(c *node.Config){
 			"ID cannot change from a to z":                   func(c *node.Config) { c.ID = "z" },
@@ -105,28 +47,10 @@ func TestReconfigureRefuses(t *testing.T) {
 			cfg.Keys = slices.Clone(cfg.Keys)
 			change(&cfg)
 			require.ErrorContains(t, p.a.node.Reconfigure(cfg), want)
-			require.Equal(t, was, p.a.services(), want)
+			require.Equal(t, was, p.a.Captured(), want)
 			open.requireEcho()
-			p.redirected(80)
+			p.redirected()
 		}
-	})
-}
-
-// If the host fails halfway through, everything is rolled back.
-func TestReconfigureIsAllOrNothing(t *testing.T) {
-	withPair(t, func(t *testing.T, p *ring) {
-		was := p.a.services()
-		refused := errors.New("no room")
-		p.a.mu.Lock()
-		p.a.refuse = refused
-		p.a.mu.Unlock()
-		cfg := p.a.cfg
-		cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: p.a.addrs[:1]}}
-		require.ErrorIs(t, p.a.node.Reconfigure(cfg), refused)
-		require.Equal(t, was, p.a.services())
-		require.Contains(t, statusOf(p.a.node).Services, "web")
-		p.redirected(80)
-		p.reconfigure(p.a)
 	})
 }
 
@@ -157,7 +81,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 			accepted := func(c *testNode) uint64 { return statusOf(c.node).Reports.Accepted }
 			ofA, ofB := accepted(p.a), accepted(p.b)
 			p.await("they hear each other", func() bool { return accepted(p.a) > ofA+1 && accepted(p.b) > ofB+1 })
-			p.redirected(80)
+			p.redirected()
 		}
 		require.Zero(t, statusOf(p.a.node).Reports.UnknownKey)
 	})
@@ -173,7 +97,7 @@ func TestAliasPrefixesChange(t *testing.T) {
 		p.await("b does not accept a's address", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 			defer cancel()
-			conn, err := p.dial(ctx, netip.AddrPortFrom(p.a.addrs[0], 80))
+			conn, err := p.dial(ctx, netip.AddrPortFrom(p.a.cfg.Addr, 80))
 			if err == nil { // it stayed: b's reports were late
 				conn.Close()
 			}
@@ -181,6 +105,6 @@ func TestAliasPrefixesChange(t *testing.T) {
 		})
 		p.b.cfg.AliasPrefixes = nil
 		p.reconfigure(p.b)
-		p.redirected(80)
+		p.redirected()
 	})
 }

@@ -38,12 +38,3 @@ func startOn(cfg node.Config, parts platform.Parts) (*node.Node, error) {
 func keep(n *node.Node) func(context.Context) error {
 	return func(ctx context.Context) error { return errors.Join(n.Wait(ctx), n.Close()) }
 }
-
-// closeFirst closes a node at the end of a test, before the stacks that are running by now.
-func closeFirst(t *testing.T, n *node.Node) {
-	t.Cleanup(func() {
-		if err := errors.Join(n.Close(), n.Wait(context.Background())); err != nil {
-			t.Error(err)
-		}
-	})
-}

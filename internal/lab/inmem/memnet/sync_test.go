@@ -45,13 +45,17 @@ func (c *testbed) servedBy(entry *machine, servers ...*machine) {
 	}
 }
 
+// isStandby reports whether the machine has taken over another's address.
+func (m *machine) isStandby() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return len(m.proxied) > 0
+}
+
 // standby returns the machine that has taken over another's address.
 func (c *testbed) standby() *machine {
 	for _, m := range c.machines {
-		m.mu.Lock()
-		proxies := len(m.proxied) > 0
-		m.mu.Unlock()
-		if proxies {
+		if m.isStandby() {
 			return m
 		}
 	}
