@@ -141,24 +141,37 @@ func (l *Listener) Join(group int) error {
 	return unix.SetsockoptInt(l.fd, unix.SOL_NETLINK, unix.NETLINK_ADD_MEMBERSHIP, group)
 }
 
-// Read passes on events until Stop or Close is called. It calls missed if events were lost.
+// Read passes on events until Stop or Close is called. It calls missed in the place of events that were lost.
 func (l *Listener) Read(each func(Message), missed func()) {
+	socket, err := l.file.SyscallConn()
+	if err != nil {
+		return
+	}
 	buf := make([]byte, MaxDatagram)
-	for {
-		n, err := l.file.Read(buf)
-		if errors.Is(err, unix.ENOBUFS) {
-			missed()
-			continue
-		}
-		if err != nil {
-			return
-		}
-		for m, err := range Messages(buf[:n]) {
-			if err != nil {
-				missed()
-				break
+	var n int
+	// The kernel reports an overflow ahead of the older events, and drops all newer ones until the queue is empty.
+	var hasOverflowed bool
+	read := func(fd uintptr) (isDone bool) {
+		n, err = unix.Read(int(fd), buf)
+		return err != unix.EAGAIN || hasOverflowed
+	}
+	for socket.Read(read) == nil {
+		switch err {
+		case nil:
+			for m, err := range Messages(buf[:n]) {
+				if err != nil {
+					missed()
+					break
+				}
+				each(m)
 			}
-			each(m)
+		case unix.ENOBUFS:
+			hasOverflowed = true
+		case unix.EAGAIN:
+			hasOverflowed = false
+			missed()
+		default:
+			return
 		}
 	}
 }
