@@ -106,6 +106,25 @@ var NFTables Need = sync.OnceValue(func() error {
 	return nil
 })
 
+// Macvlan is needed for interfaces of that kind.
+var Macvlan Need = sync.OnceValue(func() error {
+	return inNamespace(netns.None(), func() error {
+		ns, err := netns.New()
+		if err != nil {
+			return err
+		}
+		defer ns.Close()
+		parent := &netlink.Veth{Name: "probe0", PeerName: "probe1"}
+		if err := netlink.LinkAdd(parent); err != nil {
+			return err
+		}
+		if err := netlink.LinkAdd(&netlink.Macvlan{Name: "probe2", ParentIndex: parent.Index}); err != nil {
+			return fmt.Errorf("lab: macvlan (needs the macvlan module): %w", err)
+		}
+		return nil
+	})
+})
+
 var probeRouters = sync.OnceValue(func() error {
 	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
 	if err != nil {

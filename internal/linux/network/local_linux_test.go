@@ -13,6 +13,7 @@ import (
 
 func TestWhichClientsAreLocal(t *testing.T) {
 	skip.Without(t, "ip")
+	lab.RequireKernel(t, lab.Macvlan)
 	h := addBareHost(t, lab.NewForTest(t), "a", "10.1.0.1/24", "fd01::1/64")
 	host := h.open(t, "10.1.0.1")
 	out, err := h.Run(exec.Command("sh", "-ec", `

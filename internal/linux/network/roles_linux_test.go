@@ -11,12 +11,16 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // sh runs a script on the host. "card NAME ADDRESS" adds an interface, whose cable is out once NAME-end is down.
 func (h *bareHost) sh(t *testing.T, script string) {
 	skip.Without(t, "ip")
+	if strings.Contains(script, "type macvlan") {
+		lab.RequireKernel(t, lab.Macvlan)
+	}
 	const card = `card() { ip link add $1 up type veth peer name $1-end; ip link set $1-end up; ip address add $2 dev $1; }; `
 	out, err := h.Run(exec.Command("sh", "-ec", card+script))
 	require.NoError(t, err, out)
