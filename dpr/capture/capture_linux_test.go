@@ -227,6 +227,7 @@ func (w *world) requireHost(t *testing.T, want, network string, addr netip.Addr,
 }
 
 func TestEachModeCarriesStreamsAndFragments(t *testing.T) {
+	t.Parallel()
 	for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack} {
 		t.Run(mode.String(), func(t *testing.T) {
 			t.Parallel()

@@ -54,8 +54,10 @@ const waitLimit = 30 * time.Second
 
 // Three hosts know only the first one's address, and clients dial only that one. A fourth host has no server.
 func TestThreeHosts(t *testing.T) {
+	t.Parallel()
 	for _, rpFilter := range []string{"1", "2"} {
 		t.Run("rp_filter "+rpFilter, func(t *testing.T) {
+			t.Parallel()
 			l := lab.NewForTest(t)
 			add := func(name string, n int) *lab.Host {
 				h := addHost(t, l, name, n)
@@ -99,6 +101,7 @@ func TestThreeHosts(t *testing.T) {
 
 // Only the dialled host has a firewall. It bans a stranger, whom no peer may serve.
 func TestEntryHostsFirewallApplies(t *testing.T) {
+	t.Parallel()
 	l, client, a := newLab(t)
 	stranger := addHost(t, l, "stranger", 102)
 	a.Nft(t, "table ip filter { chain input { type filter hook input priority filter; ip saddr 10.0.0.102 reject with tcp reset; }; }")
@@ -245,6 +248,7 @@ func newLab(t *testing.T) (l *lab.Lab, client, a *lab.Host) {
 
 // The stall is long enough for the peer's load table to take the host for down.
 func TestConnectionsSurviveAStall(t *testing.T) {
+	t.Parallel()
 	for i, role := range []string{"entry host", "serving host"} {
 		t.Run(role, func(t *testing.T) {
 			t.Parallel()
@@ -262,6 +266,7 @@ func TestConnectionsSurviveAStall(t *testing.T) {
 }
 
 func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
+	t.Parallel()
 	l, client, a := newLab(t)
 	far, err := l.AddHostWithPorts("far", lab.Port{Segment: "far", Addrs: prefixes(1, 3)})
 	require.NoError(t, err)
@@ -276,21 +281,6 @@ func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
 
 	const why = `peer "10.0.1.3" gets no connections`
 	require.Eventually(t, func() bool { return strings.Contains(router.Output(), why) }, waitLimit, 100*time.Millisecond)
-	for _, frontend := range a.Addrs() {
-		deadline := time.Now().Add(waitLimit)
-		for servedByB := 0; servedByB < 10; { // the idle host would be the first choice
-			require.True(t, time.Now().Before(deadline), "b serves too little")
-			c := dial(t, client, frontend)
-			require.NotEqual(t, "far", c.host)
-			info, err := lab.TCPInfo(c.Conn)
-			require.NoError(t, err)
-			require.Zero(t, info.Total_retrans, "SYNs retransmitted until %s served", c.host)
-			if c.host == "b" {
-				servedByB++
-			} else {
-				time.Sleep(100 * time.Millisecond) // for the load reports
-			}
-		}
-	}
+	redirectToB(t, client, a)
 	require.Equal(t, 1, strings.Count(router.Output(), why))
 }

@@ -62,6 +62,7 @@ const (
 // Two web servers share the requests that clients send to one of them. When one has stopped, the
 // other serves all of them.
 func TestTwoServersShareRequests(t *testing.T) {
+	t.Parallel()
 	client, a, b := addHosts(t)
 	pins := mountBPF(t)
 	first, second := start(t, a, pins), start(t, b, pins)
@@ -83,6 +84,7 @@ func TestTwoServersShareRequests(t *testing.T) {
 // The programs are replaced one after the other, each while a request is in flight that a has redirected to b. No
 // request is lost, and no log has a warning. A program that cannot pin BPF's state works in user space.
 func TestRollingDeploy(t *testing.T) {
+	t.Parallel()
 	for name, canPin := range map[string]bool{"BPF": true, "user space": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

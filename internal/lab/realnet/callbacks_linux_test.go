@@ -19,6 +19,7 @@ import (
 
 // One of a program's functions stops returning. The log must name it, no calls may pile up, and Close must return.
 func TestStuckCallbacks(t *testing.T) {
+	t.Parallel()
 	for name, tt := range map[string]struct {
 		use  func(s *node.Service, hang func())
 		logs string
