@@ -15,7 +15,8 @@ import (
 
 // A holderCheck finds the connections that still hold a connection slot although their server has closed them, and
 // frees those slots. The server's FIN usually shows such an end, but it may be stuck behind data that the client does
-// not read. So while clients wait for a slot, the engine looks up the sockets of the slots' holders once a second.
+// not read. So while clients wait for a slot, the engine looks up the sockets of the slots' holders once a second. It
+// also does so once after it has inherited connections, since their FINs may have passed the earlier router.
 // expiry/slots.go has the rule.
 type holderCheck struct {
 	mu   sync.Mutex
@@ -23,9 +24,8 @@ type holderCheck struct {
 	page uint64        // the position in the flow table at which the next check goes on
 }
 
-// checkHolders frees the slots of closed connections, for each service whose clients wait for a connection slot. Tick
-// calls it, and it acts at most once a second. If BPF counts the slots, checkHolders only tells that datapath to do the
-// check.
+// checkHolders frees the slots of closed connections, for each service that is due for a holderCheck. Tick calls it,
+// and it acts at most once a second. If BPF counts the slots, checkHolders only tells that datapath to do the check.
 func (e *Engine) checkHolders(now time.Duration) {
 	check := &e.holders
 	if !check.mu.TryLock() {
@@ -38,7 +38,10 @@ func (e *Engine) checkHolders(now time.Duration) {
 	v := e.view.Load()
 	var awaited []uint16
 	for i, s := range v.states {
-		if !v.balancerOf(uint16(i)).isLimited() || !e.hasWaitingClients(uint16(i), s, now) {
+		if !v.balancerOf(uint16(i)).isLimited() {
+			continue
+		}
+		if !s.hasInheritedHolders.Swap(false) && !e.hasWaitingClients(uint16(i), s, now) {
 			continue
 		}
 		check.due = now + expiry.SlotCheckInterval

@@ -207,6 +207,7 @@ func (c *callState) countInherited(entry *flowtable.Entry) {
 		conntrack.SetSlotState(entry, table, slots.HalfOpen)
 	case conntrack.IsConnected(state):
 		conntrack.SetSlotState(entry, table, table.AddConnection())
+		c.view.states[entry.Key.Service].hasInheritedHolders.Store(true)
 	}
 }
 

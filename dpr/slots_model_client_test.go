@@ -53,8 +53,8 @@ type slotClient struct {
 	// firstHeard and lastHeard say when the entry host's router has got a SYN.
 	firstHeard, lastHeard time.Duration
 	wasHeard              bool
-	isSYNLost             bool // the latest copy of its SYN has come to a host without a router
-	wasAdmitted           bool // a server has answered its SYN with a SYN-ACK or another ACK
+	isSYNLost             bool      // the latest copy of its SYN has come to a host without a router
+	admittedBy            *slotHost // the last host whose server has answered its SYN with a SYN-ACK or another ACK
 }
 
 // dial starts a client, on the port of an earlier one unless that is nil.
@@ -99,6 +99,8 @@ func (c *slotClient) hasSocket() bool { return c.state <= clientConnected }
 func (c *slotClient) awaitsAnswer() bool { return c.hasSocket() && c.acked != c.next() }
 
 func (c *slotClient) isDeaf() bool { return c.now < c.deafUntil }
+
+func (c *slotClient) wasAdmitted() bool { return c.admittedBy != nil }
 
 func (c *slotClient) enter(state slotClientState) {
 	c.state = state
@@ -240,8 +242,9 @@ func (c *slotClient) reset() {
 	c.giveUp()
 }
 
+// noteHeard is called when the entry host's router gets a SYN. A lost SYN has left its queue, so the wait begins anew.
 func (c *slotClient) noteHeard() {
-	if !c.wasHeard {
+	if !c.wasHeard || c.isSYNLost {
 		c.firstHeard = c.now
 	}
 	c.wasHeard = true

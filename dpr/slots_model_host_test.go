@@ -38,6 +38,10 @@ type slotHost struct {
 	buffer      []dpr.Packet
 
 	blockedSince time.Duration // see checkFreeSlots
+	placedAt     time.Duration // when any server last admitted a client that has dialled this host
+	// isDoubtedBy says, for each entry host, that one of its clients has repeated a SYN that this host had answered. Its
+	// queue may then take this host for full, and gets no invitation unless this host has said so itself.
+	isDoubtedBy [numSlotHosts]bool
 }
 
 func newSlotHost(w *slotWorld, index int) *slotHost {
@@ -201,6 +205,9 @@ func (h *slotHost) process(b []byte, from *slotHost, mode dpr.ForwardingMode) {
 	}
 	h.router.Engine.Process(h.buffer, h.date())
 	h.t.Logf("%v: %s gets %v: %v", h.now, h.name, segmentOf(b), p.Verdict)
+	if s := segmentOf(b); p.Verdict == dpr.Drop && h.byPort[s.from] != nil {
+		h.server.noteDropped(s)
+	}
 	h.obey(p)
 	select {
 	case <-h.router.Engine.Control().Queries.Urgent():
@@ -249,6 +256,7 @@ func (h *slotHost) sendToPeer(b []byte, peer *slotHost, mode dpr.ForwardingMode)
 	hdr.Parse(b)
 	if hdr.RefusesSYN() && header.TCP(b[hdr.L4:]).Urgent() == fullUrgent {
 		h.checkFull()
+		h.isDoubtedBy[peer.index] = false
 	}
 	h.carry(h.delay(h, peer), func() {
 		if mode == dpr.L2 {
@@ -267,11 +275,14 @@ func (h *slotHost) noteArrival(s slotSegment) {
 		return
 	}
 	c := h.byISN[s.seq]
-	c.isSYNLost = h.router == nil
 	if c.entry == h && h.router != nil {
 		c.noteHeard()
+		if c.wasAdmitted() && c.admittedBy != h {
+			c.admittedBy.isDoubtedBy[h.index] = true
+		}
 		h.choose(c.chosen)
 	}
+	c.isSYNLost = h.router == nil
 }
 
 // choose makes the policy choose a host, or the next one that does not drain.

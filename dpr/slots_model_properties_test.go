@@ -23,6 +23,9 @@ const (
 // slotLapse is three ticks of the clock of slots, which a router advances once in each period.
 const slotLapse = 3<<30*time.Nanosecond + cadence.Period
 
+// retryOfPeers is how long a queue takes to try each peer that it takes for full.
+const retryOfPeers = (numSlotHosts - 1) * 250 * time.Millisecond
+
 // slotCoverage counts what has happened in all histories.
 type slotCoverage struct{ redirected, queued, full, refused, lateACKs int }
 
@@ -45,7 +48,7 @@ func (h *slotHost) checkLimit(opened *slotSocket) {
 			checked++
 		}
 	}
-	if checked > h.limit && !opened.isUnchecked {
+	if checked > h.limit && !opened.isUnchecked && !opened.inheritsSlot {
 		h.violate(limitHolds, "%s has %d connections at a limit of %d, with %v", h.name, checked, h.limit, opened.key.Client)
 	}
 }
@@ -53,13 +56,13 @@ func (h *slotHost) checkLimit(opened *slotSocket) {
 // countHolders returns the most slots that may be taken, and how many half-open sockets are too old for one.
 func (h *slotHost) countHolders() (holders, lapsed int) {
 	for _, k := range h.server.handshakes {
-		if h.now-k.claimedAt <= slotLapse {
+		if k.mayHoldSlot() {
 			holders++
 		} else if k.state == socketHalfOpen {
 			lapsed++
 		}
 	}
-	return holders + len(h.server.open) + len(h.server.closedUnseen), lapsed
+	return holders + len(h.server.open), lapsed
 }
 
 // blameFor returns the property that is violated if a slot is taken although it should be free.
@@ -80,10 +83,13 @@ func (h *slotHost) checkFull() {
 
 // noteAdmission is called when a server accepts a SYN.
 func (h *slotHost) noteAdmission(c *slotClient) {
-	if !c.wasAdmitted && h.now-c.firstHeard > h.maxIdleTime() {
+	if !c.wasAdmitted() && h.now-c.firstHeard > h.maxIdleTime() {
 		h.seen.queued++
 	}
-	c.wasAdmitted = true
+	if !c.wasAdmitted() {
+		c.entry.placedAt = h.now
+	}
+	c.admittedBy = h
 	h.blockedSince = h.now
 }
 
@@ -94,7 +100,7 @@ func (w *slotWorld) maxIdleTime() time.Duration {
 }
 
 // checkFreeSlots requires that a host with a free slot soon admits somebody, if a client waits. blockedSince is when the
-// host last admitted a client, or could not have.
+// host last admitted a client, or could not have. A queue works in rounds, so it may fill other hosts first; see FAULTS.md.
 func (w *slotWorld) checkFreeSlots() {
 	if w.LossPercent > 0 || w.JitterMillis > 0 {
 		return
@@ -109,7 +115,11 @@ func (w *slotWorld) checkFreeSlots() {
 			continue
 		}
 		for _, c := range w.dialing {
-			if c.waitsAudibly() && w.now-c.lastHeard > w.maxIdleTime() {
+			stuckFor := w.now - max(h.blockedSince, c.lastHeard, c.entry.placedAt)
+			if h.isDoubtedBy[c.entry.index] {
+				stuckFor -= retryOfPeers
+			}
+			if c.waitsAudibly() && stuckFor > w.maxIdleTime() {
 				w.violate(blameFor(lapsed), "%s has had a free slot since %v, with %d older handshakes, while %v waits at %s",
 					h.name, h.blockedSince, lapsed, c.from, c.entry.name)
 			}
@@ -130,7 +140,7 @@ func (h *slotHost) hasJustFailed() bool {
 // A client that has waited through a restart of the router may be skipped, too, since the length of its wait is unknown.
 // A SYN that a peer's restart has lost has left its queue, and only its client sends it again, as after any loss.
 func (c *slotClient) waitsAudibly() bool {
-	if !c.wasHeard || c.isSYNLost || c.wasAdmitted || c.reusesPort || c.since < c.entry.routerSince {
+	if !c.wasHeard || c.isSYNLost || c.wasAdmitted() || c.reusesPort || c.since < c.entry.routerSince {
 		return false
 	}
 	return c.now-c.lastHeard < 1250*time.Millisecond+(c.lastHeard-c.firstHeard)*9/8

@@ -42,6 +42,8 @@ type slotSocket struct {
 	// client's reset has freed the slot, but has overtaken data, so that the socket waits for another.
 	isUnchecked bool
 	isSYNUnseen bool // by the present router
+	// inheritsSlot says that the socket has the ports, and so the slot, of a connection whose reset the router could not check.
+	inheritsSlot bool
 }
 
 // A slotServer implements userspace.Sockets and expiry.Finder.
@@ -51,9 +53,7 @@ type slotServer struct {
 	// handshakes are the sockets that were neither opened nor reset. A restart of the server ends them without a packet.
 	handshakes []*slotSocket
 	open       []*slotSocket
-	// closedUnseen are the sockets whose FIN has not passed the present router.
-	closedUnseen []*slotSocket
-	downUntil    time.Duration
+	downUntil  time.Duration
 }
 
 func newSlotServer(h *slotHost) *slotServer {
@@ -82,6 +82,13 @@ func (sv *slotServer) accept(key dpr.FlowKey, s slotSegment) {
 	h := sv.host
 	k := &slotSocket{slotServer: sv, key: key, client: h.byISN[s.seq], isn: h.newISN(), next: s.seq + 1, since: h.now, claimedAt: h.now, isUnchecked: h.router == nil}
 	sv.sockets[key] = k
+	for _, earlier := range sv.handshakes {
+		if earlier.client == k.client { // The router takes the SYN for a retransmission.
+			k.isUnchecked = k.isUnchecked || earlier.isUnchecked
+		} else if earlier.key == key && earlier.since < h.routerSince && earlier.mayHoldSlot() {
+			k.inheritsSlot = true
+		}
+	}
 	sv.handshakes = append(slices.DeleteFunc(sv.handshakes, func(other *slotSocket) bool { return other.client == k.client }), k)
 	h.noteAdmission(k.client)
 	k.sendSYNACK()
@@ -94,7 +101,7 @@ func (sv *slotServer) accept(key dpr.FlowKey, s slotSegment) {
 
 // noteChallenged records a SYN that an earlier socket on its ports answers with an ACK. It is a handshake without a socket.
 func (sv *slotServer) noteChallenged(c *slotClient) {
-	sv.handshakes = append(sv.handshakes, &slotSocket{client: c, state: socketGone, claimedAt: sv.host.now})
+	sv.handshakes = append(sv.handshakes, &slotSocket{slotServer: sv, client: c, state: socketGone, claimedAt: sv.host.now})
 	sv.host.noteAdmission(c)
 }
 
@@ -107,21 +114,23 @@ func (sv *slotServer) noteACK(s slotSegment) {
 	}
 }
 
+// noteDropped looks at a client's segment that the router has dropped. If the router has seen no SYN-ACK, it may take a
+// late segment of an ended connection for a blocked ACK; see FAULTS.md.
+func (sv *slotServer) noteDropped(s slotSegment) {
+	isAcknowledged := func(k *slotSocket) bool { return s.ack == k.isn+1 }
+	if s.has(ack) && !slices.ContainsFunc(sv.handshakes, isAcknowledged) {
+		sv.handshakes = append(sv.handshakes, &slotSocket{slotServer: sv, state: socketGone, isn: s.ack - 1, claimedAt: sv.host.now})
+	}
+}
+
 func (sv *slotServer) noteRouterStop() {
 	for _, k := range sv.handshakes {
 		k.isUnchecked = true
 	}
 }
 
-// noteRouterStart lets the handshakes begin anew, since the router cannot know their age. Nor does it know which end
-// has closed a connection.
+// noteRouterStart lets the handshakes begin anew, since the router cannot know their age.
 func (sv *slotServer) noteRouterStart() {
-	sv.closedUnseen = nil
-	for _, k := range sv.sockets {
-		if k.state == socketClosing {
-			sv.closedUnseen = append(sv.closedUnseen, k)
-		}
-	}
 	for _, k := range sv.handshakes {
 		k.claimedAt = sv.host.now
 		k.isSYNUnseen = true
@@ -149,7 +158,6 @@ func (sv *slotServer) restart(down time.Duration, resets bool) {
 func (k *slotSocket) enter(state socketState) {
 	k.state = state
 	k.open = slices.DeleteFunc(k.open, k.is)
-	k.closedUnseen = slices.DeleteFunc(k.closedUnseen, k.is)
 	switch state {
 	case socketOpen:
 		k.open = append(k.open, k)
@@ -157,6 +165,9 @@ func (k *slotSocket) enter(state socketState) {
 		delete(k.sockets, k.key)
 	}
 }
+
+// mayHoldSlot is for the handshakes of a server.
+func (k *slotSocket) mayHoldSlot() bool { return k.host.now-k.claimedAt <= slotLapse }
 
 func (k *slotSocket) is(other *slotSocket) bool { return k == other }
 
@@ -236,12 +247,8 @@ func (k *slotSocket) close() {
 		return
 	}
 	k.enter(socketClosing)
-	k.closedUnseen = append(k.closedUnseen, k)
 	sendFIN := func() bool {
 		isNeeded := k.state == socketClosing && !k.isFINSeen
-		if isNeeded && k.host.router != nil {
-			k.closedUnseen = slices.DeleteFunc(k.closedUnseen, k.is)
-		}
 		if isNeeded {
 			k.send(finAck, k.isn+1)
 		}

@@ -83,6 +83,58 @@ func TestSlotHistories(t *testing.T) {
 			playSlotHistory(t, slotSetup{Limits: [...]int{1, 1, 1}, Mode: dpr.L2}, events, new(slotCoverage))
 		})
 	}
+
+	playWith := func(name string, limits, linkMillis [numSlotHosts]int, events ...slotEvent) {
+		bubble.Run(t, name, func(t *testing.T) {
+			playSlotHistory(t, slotSetup{Limits: limits, LinkMillis: linkMillis, Mode: dpr.Tunnel}, events, new(slotCoverage))
+		})
+	}
+	playWith("a connection that was closed before a restart holds no slot", [...]int{2, 2, 1}, [...]int{3, 6, 2},
+		slotEvent{Action: dials, Host: 2, Count: 1, Chosen: 1, Millis: 20, LinkMillis: 15},
+		slotEvent{AfterMillis: 101, Action: routerRestarts, Host: 1, Millis: 50},
+		slotEvent{AfterMillis: 1, Action: dials, Host: 2, Count: 2, Chosen: 1, Millis: 2000, Stack: 2})
+	playWith("a reset frees the slot of an inherited connection", [...]int{1, 1, 1}, [...]int{1, 1, 1},
+		slotEvent{Action: dials, Host: 1, Count: 1, Millis: 15000},
+		slotEvent{AfterMillis: 100, Action: routerRestarts},
+		slotEvent{AfterMillis: 3600, Action: resets},
+		slotEvent{AfterMillis: 3600, Action: dials, Host: 1, Count: 1, Millis: 300})
+	playWith("reused ports keep the slot of an inherited connection", [...]int{2, 1, 1}, [...]int{1, 1, 1},
+		slotEvent{Action: dials, Host: 1, Count: 2, Millis: 15000},
+		slotEvent{AfterMillis: 100, Action: routerRestarts},
+		slotEvent{AfterMillis: 3600, Action: limitChanges, Count: 1},
+		slotEvent{Action: reusesPort, Resets: true, Millis: 20})
+	playWith("a handshake stays unchecked when its server restarts, too", [...]int{3, 2, 3}, [...]int{13, 11, 1},
+		slotEvent{AfterMillis: 1100, Action: dials, Count: 4, Chosen: 2, Millis: 6000, Stack: 1, LinkMillis: 14, DeafMillis: 3500},
+		slotEvent{AfterMillis: 400, Action: routerRestarts},
+		slotEvent{AfterMillis: 4006, Action: serverRestarts})
+	playWith("a late segment of an ended connection may pass for a blocked ACK", [...]int{1, 1, 1}, [...]int{1, 1, 1},
+		slotEvent{Action: dials, Host: 1, Count: 1, Millis: 20},
+		slotEvent{AfterMillis: 10, Action: goesDeaf, DeafMillis: forever},
+		slotEvent{Action: halfCloses},
+		slotEvent{AfterMillis: 5, Action: serverRestarts, Resets: true},
+		slotEvent{AfterMillis: 5, Action: routerRestarts},
+		slotEvent{AfterMillis: 5, Action: dials, Count: 1, Millis: 2000},
+		slotEvent{AfterMillis: 2500, Action: dials, Host: 2, Count: 1, Millis: 20})
+	playWith("a lost SYN does not slow the queue down", [...]int{1, 1, 3}, [...]int{1, 1, 1},
+		slotEvent{Action: dials, Count: 1, Millis: 15000},
+		slotEvent{Action: dials, Host: 1, Count: 1, Chosen: 1, Millis: 15000},
+		slotEvent{Action: dials, Host: 2, Count: 3, Chosen: 2, Millis: 2000},
+		slotEvent{AfterMillis: 100, Action: routerRestarts, Millis: 700},
+		slotEvent{Action: dials, Host: 2, Count: 3, Chosen: 1, Millis: 2000, Stack: 2})
+	playWith("the wait begins anew after a lost SYN", [...]int{4, 2, 3}, [...]int{5, 20, 1},
+		slotEvent{AfterMillis: 1, Action: drains},
+		slotEvent{AfterMillis: 3600, Action: dials, Count: 4, Chosen: 1, Millis: 15000, Stack: 2, LinkMillis: 2},
+		slotEvent{AfterMillis: 1, Action: drains, Host: 2},
+		slotEvent{AfterMillis: 7305, Action: routerRestarts, Host: 2, Millis: 2000},
+		slotEvent{AfterMillis: 1511, Action: dials, Count: 5, Millis: 15000, Stack: 1, LinkMillis: 1},
+		slotEvent{Action: drains, Host: 2})
+	playWith("a queue may fill other hosts first", [...]int{3, 3, 4}, [...]int{7, 7, 6},
+		slotEvent{AfterMillis: 3600, Action: dials, Host: 2, Count: 2, Chosen: 1, Millis: 2000, Stack: 2, LinkMillis: 9},
+		slotEvent{AfterMillis: 100, Action: dials, Count: 7, Chosen: 2, Millis: 300, Stack: 2, LinkMillis: 2, DeafMillis: 3500},
+		slotEvent{AfterMillis: 100, Action: dials, Host: 2, Count: 6, Chosen: 2, Millis: 6000, Stack: 2, LinkMillis: 8, IPv6: true})
+	playWith("a queue retries a peer whose SYN-ACKs were lost", [...]int{4, 4, 1}, [...]int{18, 2, 9},
+		slotEvent{AfterMillis: 5, Action: dials, Host: 2, Count: 2, Chosen: 1, Millis: 2000, LinkMillis: 10, DeafMillis: 3500},
+		slotEvent{AfterMillis: 4005, Action: dials, Host: 2, Count: 5, Millis: 15000, Stack: 1, LinkMillis: 3, IPv6: true})
 }
 
 func playSlotHistory(t modelT, setup slotSetup, events []slotEvent, seen *slotCoverage) {

@@ -122,7 +122,8 @@ func (t *Table) Wait(hs *Handshake, name Queue, why Cause, length *atomic.Int32,
 		q.endInvitation(conntrack.ThisHost)
 	}
 	if hs.HasWaited() {
-		if why == HostFull && !hs.HasAbandoned() { // The wait for a host that did not answer is no round-trip time.
+		wasUnanswered := hs.HasAbandoned() || hs.WasRetransmitted()
+		if why == HostFull && !wasUnanswered { // The wait for a host that did not answer is no round-trip time.
 			q.round = min(max(now-hs.calledAt, minRound), maxRound)
 		}
 		q.noteReturn(why, now)
