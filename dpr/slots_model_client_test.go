@@ -185,6 +185,7 @@ func (c *slotClient) receiveAnswer(s slotSegment) {
 		}
 	case !isForSYN:
 		c.send(s.reset())
+		c.mayBeLost = true // An earlier connection has answered the SYN, so TCP needs another.
 	case s.has(syn):
 		c.serverISN = s.seq
 		c.acked = s.ack

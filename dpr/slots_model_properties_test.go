@@ -16,7 +16,7 @@ const (
 	limitHolds      slotProperty = "1: no ACK takes a server beyond its limit"
 	handshakesLapse slotProperty = "2: no half-open connection holds a slot after three ticks"
 	slotsAreUsed    slotProperty = "3: no slot stays free while a client waits for it"
-	sharesAreFair   slotProperty = "4: equal entry hosts get shares within a factor of two"
+	sharesAreFair   slotProperty = "4: equal entry hosts get shares within a factor of two, or three if connections are short"
 	allEnds         slotProperty = "5: each client is served or refused, and all counts return to 0"
 )
 
@@ -94,10 +94,9 @@ func (h *slotHost) noteAdmission(c *slotClient) {
 }
 
 // maxIdleTime is how long a slot may stay free.
-func (w *slotWorld) maxIdleTime() time.Duration {
-	roundTrip := 2 * millis(slices.Max(w.LinkMillis[:]))
-	return 3*roundTrip + 5*time.Millisecond
-}
+func (w *slotWorld) maxIdleTime() time.Duration { return 3*w.maxRoundTrip() + 5*time.Millisecond }
+
+func (w *slotWorld) maxRoundTrip() time.Duration { return 2 * millis(slices.Max(w.LinkMillis[:])) }
 
 // checkFreeSlots requires that a host with a free slot soon admits somebody, if a client waits. blockedSince is when the
 // host last admitted a client, or could not have. A queue works in rounds, so it may fill other hosts first; see FAULTS.md.
@@ -197,9 +196,13 @@ func (w *slotWorld) checkSlotsAreFree() {
 	}
 }
 
-// checkShares compares how many clients of each entry host were served.
-func (w *slotWorld) checkShares(served [numSlotHosts]int) {
-	if slices.Max(served[:]) > 2*slices.Min(served[:]) {
+// checkShares compares how many clients of each entry host were served. work is how long a connection lasts on average.
+func (w *slotWorld) checkShares(served [numSlotHosts]int, work time.Duration) {
+	factor := 2
+	if isShort := work < 30*w.maxRoundTrip(); isShort { // see FAULTS.md
+		factor = 3
+	}
+	if slices.Max(served[:]) > factor*slices.Min(served[:]) {
 		w.violate(sharesAreFair, "their shares are %v", served)
 	}
 }

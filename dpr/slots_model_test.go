@@ -121,6 +121,11 @@ func TestSlotHistories(t *testing.T) {
 		slotEvent{Action: dials, Host: 2, Count: 3, Chosen: 2, Millis: 2000},
 		slotEvent{AfterMillis: 100, Action: routerRestarts, Millis: 700},
 		slotEvent{Action: dials, Host: 2, Count: 3, Chosen: 1, Millis: 2000, Stack: 2})
+	playWith("an earlier connection may use up the last SYN", [...]int{1, 1, 1}, [...]int{1, 1, 1},
+		slotEvent{Action: dials, Host: 1, Count: 1, Millis: 100_000},
+		slotEvent{AfterMillis: 100, Action: goesDeaf, DeafMillis: forever},
+		slotEvent{Action: reusesPort, Millis: 20, Stack: 2, DeafMillis: 30_000},
+		slotEvent{AfterMillis: 30_000, Action: limitChanges, Count: 1})
 	playWith("the wait begins anew after a lost SYN", [...]int{4, 2, 3}, [...]int{5, 20, 1},
 		slotEvent{AfterMillis: 1, Action: drains},
 		slotEvent{AfterMillis: 3600, Action: dials, Count: 4, Chosen: 1, Millis: 15000, Stack: 2, LinkMillis: 2},
@@ -192,7 +197,7 @@ func playCrowd(t modelT, setup slotSetup, draining []int, dial slotEvent, seen *
 	for total < enough {
 		w.run(10 * time.Millisecond)
 	}
-	w.checkShares(served)
+	w.checkShares(served, millis(dial.Millis))
 }
 
 func checkSeeded(t *testing.T, checks int, property func(*rapid.T)) {
