@@ -22,6 +22,9 @@ const (
 	turnByte = 0
 	// sharesPerProcessor keeps a third of the processors' time free. A lab mostly waits.
 	sharesPerProcessor = 4
+	// inheritVariable tells a test's child process that it runs on that test's share. If it waited for its own, a test
+	// that waits for all shares would block both.
+	inheritVariable = "CAROM_INHERITS_SHARE"
 )
 
 var (
@@ -29,6 +32,8 @@ var (
 	turn sync.Mutex
 	// holders has the names of the tests that hold shares.
 	holders sync.Map
+
+	inheritsShare = os.Getenv(inheritVariable) != ""
 )
 
 // ParallelByBudget lets the budget alone limit how many parallel tests run at once, unless the command line has -parallel.
@@ -38,7 +43,8 @@ func ParallelByBudget() { _ = flag.Set("test.parallel", "1000") }
 // Alone waits until no other test on this machine has a lab, and keeps it so until t and its subtests have ended.
 func Alone(t TB) {
 	t.Helper()
-	holdShares(t, func(file *os.File) error { return lockBytes(file, unix.F_OFD_SETLKW, turnByte+1, countShares()) })
+	const toTheEnd = 0
+	holdShares(t, func(file *os.File) error { return lockBytes(file, unix.F_OFD_SETLKW, turnByte+1, toTheEnd) })
 }
 
 // holdShare waits for one share, unless t or a test above it has any.
@@ -55,6 +61,10 @@ func holdShare(t TB) {
 // holdShares waits for t's turn, calls lock, and keeps what that has locked until t ends.
 func holdShares(t TB, lock func(*os.File) error) {
 	t.Helper()
+	if inheritsShare {
+		return
+	}
+	failOn(t, os.Setenv(inheritVariable, "1"))
 	turn.Lock()
 	defer turn.Unlock()
 	turnFile := openBudget(t)
@@ -73,7 +83,7 @@ func holdShares(t TB, lock func(*os.File) error) {
 // lockAnyShare polls, since the kernel cannot wait for one of several locks.
 func lockAnyShare(file *os.File) error {
 	for {
-		for share := range countShares() {
+		for share := range int64(sharesPerProcessor * runtime.NumCPU()) {
 			if err := lockBytes(file, unix.F_OFD_SETLK, turnByte+1+share, 1); err != unix.EAGAIN {
 				return err
 			}
@@ -81,8 +91,6 @@ func lockAnyShare(file *os.File) error {
 		time.Sleep(10 * time.Millisecond)
 	}
 }
-
-func countShares() int64 { return int64(sharesPerProcessor * runtime.NumCPU()) }
 
 func openBudget(t TB) *os.File {
 	t.Helper()

@@ -148,7 +148,6 @@ func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
 	}
 	for _, s := range []site{onHost, inContainer} {
 		t.Run(s.name, func(t *testing.T) {
-			t.Parallel()
 			c := servedBy(t, client, w.hosts["a"].at(s.stream), "b")
 			c.upload(t, mebibyte)
 			c.download(t, mebibyte)
