@@ -157,6 +157,7 @@ func TestWhenCloseResets(t *testing.T) {
 					access.Supervisor(n).SetStandalone()
 				}
 				require.Equal(t, tt.resets && !isStandalone, access.Inspector(n).Status().ResetsAtStop)
+				require.Equal(t, !tt.resets, access.Inspector(n).Status().Restartable)
 				require.NoError(t, n.Close())
 				require.Equal(t, tt.resets, d.hasReset.Load())
 			})
