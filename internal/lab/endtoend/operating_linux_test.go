@@ -66,7 +66,6 @@ func (s *fourHosts) open(at *host, port int) *connection {
 	return c
 }
 
-// This test runs alone, since it starts hundreds of processes in a row.
 func TestOperating(t *testing.T) {
 	t.Parallel()
 	logtest.Expect(t, logtest.Outage)

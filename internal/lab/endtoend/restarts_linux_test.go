@@ -226,14 +226,18 @@ func (c *connection) countRetransmits(t *testing.T) uint32 {
 	return info.Total_retrans
 }
 
-// awaitRestartable waits until the clients of each running router would wait for its successor. An earlier release
-// lacks the metric.
+// awaitRestartable waits until the clients of each running router would wait for its successor.
 func (s *site) awaitRestartable() {
 	s.t.Helper()
 	for _, h := range s.hosts {
-		await(s.t, "the router of "+h.Name()+" may be restarted", func() (string, bool) {
-			return "", h.router == nil || !strings.Contains(h.scrape(), "\ncarom_router_restartable 0\n")
-		})
+		const metric = "carom_router_restartable"
+		switch {
+		case h.router == nil:
+		case strings.Contains(h.scrape(), metric):
+			h.awaitMetric(metric, 1)
+		default:
+			time.Sleep(2 * time.Second) // The previous release does not say it.
+		}
 	}
 }
 

@@ -221,6 +221,7 @@ func (s *site) awaitAllJoined() {
 	for _, h := range s.hosts {
 		h.awaitPeers(len(s.hosts) - 1)
 	}
+	s.awaitRestartable() // By then the datapath has policies that were built after the joining.
 	s.awaitNoNewHost()
 }
 
