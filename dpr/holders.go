@@ -16,7 +16,7 @@ import (
 // A holderCheck finds the connections that still hold a connection slot although their server has closed them, and
 // frees those slots. The server's FIN usually shows such an end, but it may be stuck behind data that the client does
 // not read. So while clients wait for a slot, the engine looks up the sockets of the slots' holders once a second. It
-// also does so once after it has inherited connections, since their FINs may have passed the earlier router.
+// also makes one such check after it has inherited connections, since their FINs may have passed the earlier router.
 // expiry/slots.go has the rule.
 type holderCheck struct {
 	mu   sync.Mutex

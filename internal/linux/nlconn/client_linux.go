@@ -141,7 +141,7 @@ func (l *Listener) Join(group int) error {
 	return unix.SetsockoptInt(l.fd, unix.SOL_NETLINK, unix.NETLINK_ADD_MEMBERSHIP, group)
 }
 
-// Read passes on events until Stop or Close is called. It calls missed in the place of events that were lost.
+// Read passes on events until Stop or Close is called. If events were lost, it calls missed after the older ones.
 func (l *Listener) Read(each func(Message), missed func()) {
 	socket, err := l.file.SyscallConn()
 	if err != nil {
