@@ -19,7 +19,7 @@ jobs:
       matrix:
         job: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["gate"]' ||
-          '["gate", "variants", "simulations", "races", "elsewhere", "kernels", "drivers", "packages", "kubernetes", "faults"]') }}
+          '["gate", "variants", "browser", "simulations", "races", "elsewhere", "kernels", "drivers", "packages", "kubernetes", "faults"]') }}
     runs-on: ubuntu-24.04
     container:
       image: golang:1.27.5-bookworm
@@ -32,7 +32,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD" # the runner's user owns the clone
       - uses: actions/setup-node@v5
         with:
-          node-version: "26"
+          node-version: "26.15.1"
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.job == 'kubernetes'
         with:
