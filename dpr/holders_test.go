@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/expiry"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
@@ -167,4 +168,23 @@ func TestCheckOfManyHoldersTakesTurns(t *testing.T) {
 	require.Positive(t, x.heldSlots())
 	x.wait(time.Second) // The peer is not invited, since nobody calls TakeDeferred.
 	require.Zero(t, x.heldSlots())
+}
+
+// The router does not know the sequence numbers of an inherited connection, so only its socket tells a forged reset.
+func TestForgedResetsCostOneLookupEachTick(t *testing.T) {
+	x := newNATFixture(t, dpr.Config{}, true)
+	x.constrainWeb(control.Constraints{MaxConnections: 100})
+	c := x.plan(viaL2, client)
+	c.inner = dpr.FlowKey{Client: client, Frontend: vip}
+	require.True(t, x.AddFlow(dpr.Flow{Proto: dpr.TCP, FlowKey: c.outer, Inner: c.inner, State: flowstate.Established}, x.now))
+	c.setSocket(control.SocketOpen)
+	x.wait(3 * time.Second)
+
+	x.kernel.lookedUp = 0
+	for i := range uint32(100) {
+		c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: rst, Seq: i << 20}))
+	}
+	x.advance(time.Second / 4)
+	require.Equal(t, 1, x.kernel.lookedUp)
+	require.Equal(t, 1, x.heldSlots())
 }
