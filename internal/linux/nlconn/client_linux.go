@@ -166,6 +166,9 @@ func (l *Listener) Read(each func(Message), missed func()) {
 				each(m)
 			}
 		case unix.ENOBUFS:
+			if hasOverflowed { // The queue has been empty since the last overflow, although no read has found it so.
+				missed()
+			}
 			hasOverflowed = true
 		case unix.EAGAIN:
 			hasOverflowed = false
