@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -137,7 +138,10 @@ func changeProtocols(s *site) {
 	require.NoError(s.t, quicServers[bound[client]].Signal(unix.SIGKILL))
 	<-quicServers[bound[client]].Ended()
 	for _, h := range s.hosts[1:] {
-		h.awaitLine("status", bound[client]+" gets no new connections of h3", h.Name())
+		await(s.t, h.Name()+" excludes the QUIC server", func() (string, bool) {
+			unhealthy := h.readStatus().listExcluded(eligibility.Unhealthy)
+			return fmt.Sprint(unhealthy), slices.Contains(unhealthy, bound[client])
+		})
 	}
 	require.Empty(s.t, s.askByHTTP3Within(4*time.Second, client, h1), "no other host has the session")
 	require.Equal(s.t, bound[client], askByTCP(client, h1), "a datagram moves no TCP client")

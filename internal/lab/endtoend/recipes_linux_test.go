@@ -57,7 +57,7 @@ func (s *site) awaitDoctor(service string, wantsFault bool) {
 	})
 }
 
-// startRecipe starts the routers, and waits until all have joined and checked their servers.
+// startRecipe starts the routers, and waits until all have joined.
 func (s *site) startRecipe(service string) {
 	s.useRecipe(service)
 	s.launchRouters()

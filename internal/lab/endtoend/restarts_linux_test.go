@@ -438,6 +438,7 @@ func rebootWhileRouterIsAway(s *site) {
 	require.Zero(s.t, status, out)
 	h1.startRouter()
 	h1.awaitPeers(1)
+	s.awaitNoNewHost()
 
 	servers := make([]string, len(sessions))
 	h2.router = h2.spawnRouter()
