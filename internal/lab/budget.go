@@ -22,8 +22,8 @@ const (
 	turnByte = 0
 	// sharesPerProcessor keeps a third of the processors' time free. A lab mostly waits.
 	sharesPerProcessor = 4
-	// inheritVariable tells a test's child process that it runs on that test's share. If it waited for its own, a test
-	// that waits for all shares would block both.
+	// inheritVariable tells the children of a process that has had a share to take none: each runs on that of its test.
+	// If it waited for its own, a test that waits for all shares would block both.
 	inheritVariable = "CAROM_INHERITS_SHARE"
 )
 
@@ -40,7 +40,8 @@ var (
 // TestMain calls it before it runs the tests.
 func ParallelByBudget() { _ = flag.Set("test.parallel", "1000") }
 
-// Alone waits until no other test on this machine has a lab, and keeps it so until t and its subtests have ended.
+// Alone waits until no other test on this machine has a lab, and keeps it so until t and its subtests have ended. Call it
+// before t, or a test above it, has a lab.
 func Alone(t TB) {
 	t.Helper()
 	const toTheEnd = 0
