@@ -20,7 +20,9 @@ func (l *loop) prepare() error {
 	// The datapath removes the inherited state that its first Apply leaves out. So the cluster.StateMachine must first learn
 	// of the peers and the takeovers that the previous router has left.
 	inherited := decodeCheckpoint(l.firstSpec.Cluster, l.parts.Datapath.InheritedCheckpoint(), l.firstSpec.Logger)
-	if isRestart := !inherited.Written.IsZero(); isRestart && (!inherited.IsUnguarded || inherited.IsCommand) {
+	isRestart := !inherited.Written.IsZero()
+	wasUnguardedProgram := inherited.IsUnguarded && !inherited.IsCommand
+	if isRestart && !wasUnguardedProgram {
 		l.parts.Origin.IsUnguarded = false // See hasBootedUnguarded.
 	}
 	l.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.Inherit}, Records: inherited.Records}})
