@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/syserr"
 )
 
-// Package nftables fails on a whole chain if it cannot decode one expression, such as "ct original", and silently leaves
-// out those that it does not know. So rules are taken apart here, and it gets only the expressions that matter.
+// Package nftables fails on a whole chain if it cannot decode one expression, and silently leaves out those that it does
+// not know. So rules are taken apart here, and it gets only the expressions that matter.
 
 // A rule is a list of expressions. A nil one may compute anything.
 type rule []expr.Any

@@ -4,7 +4,7 @@
 // each message and wake Go's scheduler. Here a lookup takes two calls of package rawsyscall, and reuses its buffers.
 //
 // The libraries also know neither classic programs in tc filters nor dry runs of nftables transactions. And they request
-// an ACK for each message of a transaction, which overflows the buffer that a socket may have in a user namespace.
+// an echo of each rule of a transaction, which overflows the buffer that a socket may have in a user namespace.
 //
 // A [Conn] is for those lookups. A [Client] makes all other requests that are encoded by hand, and a [Listener] waits for events.
 //
