@@ -23,6 +23,8 @@ func TestValuesInBracketsNeedNoQuotes(t *testing.T) {
 		"a: {b: 2001:db8::, c: 2001:db8:1::}":  {"a", "b", "2001:db8::", "c", "2001:db8:1::"},
 		"a: [curl, -o, -, x,-,-]":              {"a", "curl", "-o", "-", "x", "-", "-"},
 		`a: ["[2001:db8::]:80", '[-]'] # [::]`: {"a", "[2001:db8::]:80", "[-]"},
+		"a: [curl, -u, token:, x y :,b:]":      {"a", "curl", "-u", "token:", "x y :", "b:"},
+		`a: {b: c:, d:, "e":, f :}`:            {"a", "b", "c:", "d", "", "e", "", "f", ""},
 		"a: http://[2001:db8::]/ -, b":         {"a", "http://[2001:db8::]/ -, b"},
 	} {
 		d := new(document)
