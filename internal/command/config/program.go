@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -55,7 +56,7 @@ func (d *document) warnOfWriters(key, file string) {
 // warnOfArguments is warnOfWriters for the arguments that name files, such as an interpreter's script. Sockets,
 // devices and folders are often meant to be written.
 func (d *document) warnOfArguments(key string, args []string) {
-	for _, arg := range args {
+	for _, arg := range slices.Compact(slices.Sorted(slices.Values(args))) { // Each costs many system calls.
 		if _, value, ok := strings.Cut(arg, "="); ok && strings.HasPrefix(arg, "-") {
 			arg = value
 		}
