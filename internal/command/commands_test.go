@@ -44,6 +44,7 @@ func TestExitStatus(t *testing.T) {
 		{"--help", cli.ExitOK, "Exit status"},
 		{"drain --help", cli.ExitOK, "--wait  "},
 		{"version", cli.ExitOK, inspect.Version()},
+		{"--version", cli.ExitOK, inspect.Version()},
 		{"check --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"check --config /nowhere", cli.ExitUsage, "name a readable file with --config"},
