@@ -65,6 +65,9 @@ func (c *callState) reasonToStay(j *job) control.Reason {
 	if why, isDirect := c.view.reasonOfDirectClient(c.balancer, j.key.Client); isDirect {
 		return why
 	}
+	if c.isFromDialer(j) {
+		return control.FromPeer
+	}
 	return control.FailedOpen
 }
 

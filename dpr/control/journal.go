@@ -52,7 +52,7 @@ type Reason uint8
 const (
 	ByPolicy     Reason = iota // the policy has chosen the host, or has let the Offload keep a quota of flows here
 	Direct                     // the client is in Constraints.Direct, and so gets the host that it dials
-	FromPeer                   // the client is a peer, and Constraints.PeersAreDirect is set
+	FromPeer                   // the client is a peer, and Constraints.PeersAreDirect is set or the peer has chosen this host
 	Bound                      // the client has a binding to the host
 	Substitute                 // the client is bound to a host that cannot take the flow
 	Continued                  // the host's server has this UDP flow already, or the QUIC connection that it continues

@@ -32,6 +32,7 @@ func (r *Run) closeServed(ctx context.Context, s spec.Service) {
 	if failsOpen || r.monitor.Health(s.Name).Healthy {
 		return
 	}
+	r.table.MarkClosed(s.Name) // The dialers close their own connections, which are spared here like direct ones.
 	spared := control.Constraints{Direct: st.listDirect(&s)}
 	n, err := r.parts.Network.AbortClients(func(f dpr.FlowKey) bool {
 		return s.HasPort(f.Frontend.Port()) && subnet.Covered(s.Addrs, f.Frontend.Addr()) && !spared.ListsAsDirect(f.Client.Addr())

@@ -1,6 +1,7 @@
 package controlplane
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,6 +34,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
+	"github.com/carom-dpr/carom/internal/node/dialer"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/routine/callback"
@@ -49,6 +51,8 @@ type Owner struct {
 	Drains latest[status.Drains]
 	// PeerNames has the addresses of the names in Peers.
 	PeerNames *resolve.Cache
+	// Dialer has the program's own connections to the cluster. It may be nil.
+	Dialer *dialer.Dialer
 	// IsStandalone reports whether all servers are other programs.
 	IsStandalone func() bool
 }
@@ -104,6 +108,7 @@ func assemble(sp *spec.Spec, parts platform.Parts, owner Owner) (c *Run, _ *loop
 		parts.Datapath = new(datapath.EngineOnly)
 		parts.Network = network.NopStack{}
 	}
+	owner.Dialer = cmp.Or(owner.Dialer, new(dialer.Dialer))
 	var journal control.Journal
 	if owner.Inspector != nil {
 		journal = owner.Inspector.Choices

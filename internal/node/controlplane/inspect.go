@@ -11,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/node/dialer"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -30,6 +31,9 @@ func (r *Run) Call(ctx context.Context, host, path string, request, response any
 
 // CollectChoices implements inspect.Source.
 func (r *Run) CollectChoices() { r.engine.Control().CollectChoices(time.Now()) }
+
+// DialPlan returns the latest plan for the program's connections to a service, or nil.
+func (r *Run) DialPlan(service string) *dialer.Plan { return r.state.Load().DialPlans[service] }
 
 // HashFlow implements inspect.Source.
 func (r *Run) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/balance/loadrule"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
@@ -19,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/notices"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/node/controlplane/userfunc"
+	"github.com/carom-dpr/carom/internal/node/dialer"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/platform"
@@ -40,6 +42,7 @@ type reporter struct {
 	monitor         *checks.Monitor
 	standby         *takeover.Standby
 	deadlines       *userfunc.Deadlines
+	dialer          *dialer.Dialer
 
 	fillingTables    fillingTables
 	synLimit         synLimitLog
@@ -50,7 +53,7 @@ func newReporter(c *components) reporter {
 	return reporter{
 		incarnation: c.incarnation, canHold: c.parts.CanHold(), checkPrivileges: c.parts.CheckPrivileges, log: c.firstSpec.Logger,
 		engine: c.engine, datapath: c.parts.Datapath, network: c.parts.Network, table: c.table,
-		notifier: c.notifier, monitor: c.monitor, standby: c.standby, deadlines: c.deadlines,
+		notifier: c.notifier, monitor: c.monitor, standby: c.standby, deadlines: c.deadlines, dialer: c.owner.Dialer,
 	}
 }
 
@@ -117,7 +120,8 @@ func (r *reporter) report(st *loopState) error {
 	var watchable []notices.ServiceConfig
 	for _, service := range sp.Services {
 		load := r.deadlines.Of(service.Name).Load(service.Load)
-		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load})
+		dialled := func() (loadrule.Work, uint64) { return r.dialer.Service(service.Name).CountWork() }
+		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: load, Dialled: dialled})
 	}
 	r.notifier.SetServices(watchable)
 

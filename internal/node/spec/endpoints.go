@@ -127,6 +127,7 @@ func (sp *Spec) OwnReport() reports.Self {
 			Weight:    new(service.Weight),
 			Frontends: service.Addrs,
 			Ports:     service.PortPairs(),
+			Rules:     service.rulesAt(sp.ID),
 		})
 	}
 	return self

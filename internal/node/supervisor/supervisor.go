@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/controlplane"
+	"github.com/carom-dpr/carom/internal/node/dialer"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
@@ -33,6 +34,7 @@ var errLeft = fmt.Errorf("node: the node is closed: %w", net.ErrClosed)
 type Supervisor struct {
 	inspector    *inspect.Inspector
 	table        reports.Holder // has the reports of the latest router
+	dialer       *dialer.Dialer
 	machine      platform.Machine
 	namespace    platform.Namespace
 	peerNames    resolve.Cache  // has the addresses of the names in Peers, so that a new router needs no name server
@@ -93,6 +95,7 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 		awaited:      make(chan struct{}),
 		reconfigured: make(chan struct{}, 1),
 	}
+	s.dialer = dialer.New(m.Dial, s.findDialPlan)
 	s.state.Store(new(nodeState))
 	s.drains.Store(&options.Drains)
 	s.inspector = inspect.New(sp.ID, s.programCalls.Logger(sp.Logger), s.findSource)
@@ -230,6 +233,19 @@ func (s *Supervisor) ID() string { return s.spec.Load().ID }
 
 // Table returns a load table that follows the node from one router to the next.
 func (s *Supervisor) Table() loadinfo.Table { return &s.table }
+
+// Dialer returns a dialer that follows the node from one router to the next.
+func (s *Supervisor) Dialer() *dialer.Dialer { return s.dialer }
+
+// findDialPlan returns the router's plan for a service, which is nil until it has made one. Without a router, the plan has
+// this host at most.
+func (s *Supervisor) findDialPlan(service string) *dialer.Plan {
+	r, alone := s.CurrentRun()
+	if r == nil {
+		return dialer.PlanAlone(s.spec.Load(), service, alone)
+	}
+	return r.DialPlan(service)
+}
 
 // Wait blocks until ctx is done, or the node has stopped and its goroutines have ended. Its only error is the failure of a
 // required router.

@@ -2,6 +2,11 @@
 package platformtest
 
 import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/platform"
@@ -13,6 +18,11 @@ type Simulated struct{}
 
 // IsSimulated implements platform.Machine.
 func (Simulated) IsSimulated() bool { return true }
+
+// Dial implements platform.Machine. It fails, since the machine has no network.
+func (Simulated) Dial(context.Context, netip.AddrPort) (net.Conn, error) {
+	return nil, errors.ErrUnsupported
+}
 
 // IsRouterRunning implements platform.Machine. No other process can have a router on such a machine.
 func (Simulated) IsRouterRunning() bool { return false }

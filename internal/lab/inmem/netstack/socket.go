@@ -1,6 +1,7 @@
 package netstack
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/netip"
@@ -8,6 +9,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip"
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 	"gvisor.dev/gvisor/pkg/tcpip/header"
+	"gvisor.dev/gvisor/pkg/tcpip/network/ipv4"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
 	"gvisor.dev/gvisor/pkg/waiter"
 )
@@ -95,25 +97,42 @@ func (c *PacketConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error
 // first address of the family and any port; a local port of 0 stands for any port. Dial
 // blocks until the connection is established or refused, or the context is done.
 func (h *Host) Dial(ctx context.Context, local, remote netip.AddrPort) (net.Conn, error) {
-	var bind tcpip.FullAddress
-	if local.Addr().IsValid() {
-		bind = fullAddress(local)
-	}
-	// A stack that closes ends only the connections that it already has.
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() {
-		select {
-		case <-h.closing:
-			cancel()
-		case <-ctx.Done():
-		}
-	}()
-	c, err := gonet.DialTCPWithBind(ctx, h.stack, bind, fullAddress(remote), protocolOf(remote.Addr().Unmap()))
+	return h.DialWithHopLimit(ctx, local, remote, ipv4.DefaultTTL)
+}
+
+// DialWithHopLimit is [Host.Dial] for a connection whose packets have a hop limit of their own.
+func (h *Host) DialWithHopLimit(ctx context.Context, local, remote netip.AddrPort, limit int) (net.Conn, error) {
+	var wq waiter.Queue
+	ep, err := h.stack.NewEndpoint(tcp.ProtocolNumber, protocolOf(remote.Addr().Unmap()), &wq)
 	if err != nil {
-		return nil, h.cfg.errorf("dial %v: %w", remote, err)
+		return nil, h.cfg.errorf("dial %v: %s", remote, err)
 	}
-	return &Conn{TCPConn: c, remote: net.TCPAddrFromAddrPort(remote)}, nil
+	entry, isWritable := waiter.NewChannelEntry(waiter.WritableEvents)
+	wq.EventRegister(&entry)
+	defer wq.EventUnregister(&entry)
+	err = cmp.Or(ep.SetSockOptInt(tcpip.IPv4TTLOption, limit), ep.SetSockOptInt(tcpip.IPv6HopLimitOption, limit))
+	if err == nil && local.Addr().IsValid() {
+		err = ep.Bind(fullAddress(local))
+	}
+	if err == nil {
+		err = ep.Connect(fullAddress(remote))
+	}
+	if _, isUnderWay := err.(*tcpip.ErrConnectStarted); isUnderWay {
+		select {
+		case <-isWritable:
+			err = ep.LastError()
+		case <-h.closing: // A stack that closes ends only the connections that it already has.
+			err = &tcpip.ErrAborted{}
+		case <-ctx.Done():
+			ep.Close()
+			return nil, h.cfg.errorf("dial %v: %w", remote, ctx.Err())
+		}
+	}
+	if err != nil {
+		ep.Close()
+		return nil, h.cfg.errorf("dial %v: %s", remote, err)
+	}
+	return &Conn{TCPConn: gonet.NewTCPConn(&wq, ep), remote: net.TCPAddrFromAddrPort(remote)}, nil
 }
 
 // AddAddr gives the host another address to dial from. Its packets must reach the wire by other means. The host cannot

@@ -1,0 +1,184 @@
+// Package dialer connects a program to the services of its own cluster. The router makes a Plan for each service that
+// the program dials, whenever it rebuilds its pickers. The dialer outlasts the routers, as its connections do.
+package dialer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow"
+	"github.com/carom-dpr/carom/internal/routine/cadence"
+)
+
+// A Dialer is the inside of Node.DialContext. Any goroutine may use it. The zero Dialer has no services, and cannot dial.
+type Dialer struct {
+	connect  func(context.Context, netip.AddrPort) (net.Conn, error)
+	planOf   func(service string) *Plan
+	wanted   chan struct{}
+	services sync.Map // of *Service, by name
+}
+
+// New returns a dialer that opens its sockets with connect. planOf returns a service's latest plan, or nil while that
+// is being made.
+func New(connect func(context.Context, netip.AddrPort) (net.Conn, error), planOf func(service string) *Plan) *Dialer {
+	return &Dialer{connect: connect, planOf: planOf, wanted: make(chan struct{}, 1)}
+}
+
+// Wanted is signalled when a service needs its first plan.
+func (d *Dialer) Wanted() <-chan struct{} { return d.wanted }
+
+// ListServices returns the names of the services that need plans.
+func (d *Dialer) ListServices() (names []string) {
+	for name := range d.services.Range {
+		names = append(names, name.(string))
+	}
+	return names
+}
+
+// Service returns the connections to a service, or nil if it is not dialled.
+func (d *Dialer) Service(name string) *Service {
+	s, _ := d.services.Load(name)
+	service, _ := s.(*Service)
+	return service
+}
+
+// Forget ends the plans for a name that is no service's, until it is dialled again.
+func (d *Dialer) Forget(name string) { d.services.Delete(name) }
+
+// want returns the connections to a service, and has plans made for it from now on.
+func (d *Dialer) want(name string) *Service {
+	if s := d.Service(name); s != nil {
+		return s
+	}
+	s, _ := d.services.LoadOrStore(name, &Service{conns: make(map[*conn]bool)})
+	cadence.Signal(d.wanted)
+	return s.(*Service)
+}
+
+const (
+	// silence is how long a host may take to accept, before the next one is dialled, too. The engine waits as long.
+	silence = 150 * time.Millisecond
+	// planInterval is how often a call that has no host left looks for a newer plan.
+	planInterval = 5 * time.Millisecond
+)
+
+// A result is the end of one host's turn.
+type result struct {
+	conn net.Conn
+	err  error
+}
+
+// DialContext is Node.DialContext. As in Happy Eyeballs (RFC 8305), a silent host's turn goes on beside the next one,
+// since it may only be far away or have lost the SYN.
+func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	c, err := parseCall(network, address)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(ctx) // ends the turns that have lost
+	defer cancel()
+	results := make(chan result)
+	var failures []error
+	for began := time.Now(); ctx.Err() == nil; {
+		plan := d.planOf(c.service)
+		host, whyNone := plan.choose(&c)
+		mayGetHost := plan.isPending() && time.Since(began) < flow.MaxRestartTime
+		if host == nil && !mayGetHost && len(failures) == len(c.tried) {
+			return nil, c.wrap(errors.Join(append(failures, whyNone)...))
+		}
+		service := d.want(c.service)
+		pause := planInterval
+		if host != nil {
+			c.tried = append(c.tried, host.ID)
+			go d.try(ctx, service.open(host), c.addrAt(host), results)
+			pause = patience(ctx, host)
+		}
+		select {
+		case r := <-results:
+			if r.err == nil {
+				return r.conn, nil
+			}
+			failures = append(failures, r.err)
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+	}
+	return nil, c.wrap(ctx.Err())
+}
+
+// patience returns how long to wait for a host alone. It leaves the next host half of the time until ctx's deadline.
+func patience(ctx context.Context, host *Host) time.Duration {
+	if deadline, ok := ctx.Deadline(); ok {
+		return min(silence+host.Price, time.Until(deadline)/2)
+	}
+	return silence + host.Price
+}
+
+// try takes one host's turn. It closes c unless the caller gets that.
+func (d *Dialer) try(ctx context.Context, c *conn, to netip.AddrPort, results chan<- result) {
+	socket, err := d.connect(ctx, to)
+	if err != nil {
+		c.service.release(c)
+	} else {
+		c.service.establish(c, socket)
+	}
+	select {
+	case results <- result{c, err}:
+	case <-ctx.Done():
+		if err == nil {
+			c.Close()
+		}
+	}
+}
+
+// A call is one use of DialContext.
+type call struct {
+	network, service string
+	port             uint16
+	hash             uint64   // takes the place of lb.Flow.Conn, since the connection has no port yet
+	tried            []string // the IDs of the hosts that have had their turn
+}
+
+func parseCall(network, address string) (c call, _ error) {
+	name, port, _ := net.SplitHostPort(address)
+	number, err := strconv.ParseUint(port, 10, 16)
+	if err != nil || name == "" {
+		return c, fmt.Errorf("node: dial %q: give a service's name and port, such as stock:9000", address)
+	}
+	c = call{network: network, service: name, port: uint16(number), hash: rand.Uint64()}
+	if !slices.Contains([]string{"tcp", "tcp4", "tcp6"}, network) {
+		return c, c.wrap(net.UnknownNetworkError(network))
+	}
+	return c, nil
+}
+
+// wrap gives an error the type of a net.Dialer's, by which clients tell that no request was sent.
+func (c *call) wrap(err error) error {
+	return &net.OpError{Op: "dial", Net: c.network, Addr: c, Err: err}
+}
+
+// Network and String make a call the net.Addr of its error.
+func (c *call) Network() string { return c.network }
+func (c *call) String() string  { return fmt.Sprintf("%s:%d", c.service, c.port) }
+
+// addrAt returns where the call reaches a host. It is not valid if the host lacks the port or the IP version.
+func (c *call) addrAt(h *Host) netip.AddrPort {
+	hasPort := func(r [2]uint16) bool { return r[0] <= c.port && c.port <= r[1] }
+	if len(h.Ports) > 0 && !slices.ContainsFunc(h.Ports, hasPort) {
+		return netip.AddrPort{}
+	}
+	for _, a := range h.Addrs {
+		if c.network == "tcp" || a.Is4() == (c.network == "tcp4") {
+			return netip.AddrPortFrom(a, c.port)
+		}
+	}
+	return netip.AddrPort{}
+}

@@ -1,0 +1,28 @@
+package native
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"net/netip"
+	"os"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/flow"
+)
+
+// Dial implements platform.Machine.
+func (Machine) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	return (&net.Dialer{Control: setDialerHopLimit}).DialContext(ctx, "tcp", to.String())
+}
+
+func setDialerHopLimit(network, _ string, c syscall.RawConn) (err error) {
+	level, option := unix.IPPROTO_IP, unix.IP_TTL
+	if network == "tcp6" {
+		level, option = unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS
+	}
+	controlErr := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), level, option, flow.DialerHopLimit) })
+	return cmp.Or(controlErr, os.NewSyscallError("setsockopt", err))
+}
