@@ -32,15 +32,15 @@ var notOurs = []string{
 	"ExternalIP", "healthCheckNodePort", "hostPort", "loadBalancerIP",
 	// Options of systemd.
 	"LogRateLimitBurst", "PrivateUsers", "ProcSubset", "SocketBindDeny",
-	// A field of "go list", and one of gRPC.
-	"TestGoFiles", "MaxConnectionAge",
+	// Fields of "go list", gRPC and pgx.
+	"TestGoFiles", "MaxConnectionAge", "MaxConnLifetime",
 	// Packages that only the documents' examples import, and a product.
-	"fasthttp", "grpc", "h2c", "http3", "keepalive", "netutil", "wgtun", "Socket.IO",
+	"fasthttp", "grpc", "h2c", "http3", "keepalive", "netutil", "pgxpool", "wgtun", "Socket.IO",
 	// A placeholder.
 	"examples/NAME",
 	// Variables in examples.
-	"app", "cluster.Close", "cluster.Table", "cluster.Watch", "conn", "ctx", "device", "engine", "fallback.Pick", "idleSince",
-	"inFlight", "network.Close", "router.Run", "server",
+	"app", "client.Get", "cluster.Close", "cluster.Table", "cluster.Watch", "conn", "ctx", "device", "engine", "fallback.Pick", "idleSince",
+	"inFlight", "network.Close", "pool", "router.Run", "server",
 }
 
 func isNotOurs(reference string) bool {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flow"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
+	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // A Dialer is the inside of Node.DialContext. Any goroutine may use it. The zero Dialer has no services, and cannot dial.
@@ -83,6 +84,8 @@ func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.
 	if err != nil {
 		return nil, err
 	}
+	var turns panics.Group
+	defer turns.Wait()
 	ctx, cancel := context.WithCancel(ctx) // ends the turns that have lost
 	defer cancel()
 	results := make(chan result)
@@ -98,7 +101,8 @@ func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.
 		pause := planInterval
 		if host != nil {
 			c.tried = append(c.tried, host.ID)
-			go d.try(ctx, service.open(host), c.addrAt(host), results)
+			conn, to := service.open(host), c.addrAt(host)
+			turns.Go(ctx, func() { d.try(ctx, conn, to, results) })
 			pause = patience(ctx, host)
 		}
 		select {
