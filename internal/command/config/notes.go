@@ -8,16 +8,15 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 )
 
 // Notes returns what an operator should know about settings that may well be right.
 func (s *Settings) Notes() (notes []string) {
 	for _, service := range s.Services {
 		policy := s.Policies[service.Name]
-		_, isDryRun := service.Policy.(policies.Stay)
 		hostsAgree := policy == "" || strings.Contains(policy, "by=client")
-		if service.Persistence > 0 && !isDryRun && !hostsAgree {
+		if service.Persistence > 0 && !choices.IsDryRun(service.Policy) && !hostsAgree {
 			notes = append(notes, fmt.Sprintf("service %s has persistence and the policy %s. Its choice for a new client takes up to a second to reach "+
 				"the other hosts, so a client that dials a name can be split between servers during that second. Without a policy, all hosts choose alike",
 				service.Name, policy))

@@ -51,10 +51,21 @@ func UnwrapPricing(policy lb.Policy) (lb.Policy, Pricing) {
 	return policy, PriceFar
 }
 
+// Chooser returns, by value, the policy that chooses within its wrappers. These only change prices or hold back redirects,
+// except for a policies.Spillover. That makes redirects of its own, so it is a chooser itself.
+func Chooser(policy lb.Policy) lb.Policy {
+	if inner, pricing := UnwrapPricing(policy); pricing != PriceFar {
+		return Chooser(inner)
+	}
+	if slow, _ := policy.(*policies.SlowStart); slow != nil {
+		return Chooser(slow.Policy)
+	}
+	return ByValue(policy)
+}
+
 // IsDryRun reports whether a service with this policy is only measured, and never redirected.
 func IsDryRun(policy lb.Policy) bool {
-	policy, _ = UnwrapPricing(policy)
-	_, stays := ByValue(policy).(policies.Stay)
+	_, stays := Chooser(policy).(policies.Stay)
 	return stays
 }
 
