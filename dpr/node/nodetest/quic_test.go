@@ -74,17 +74,17 @@ func TestCloseMovesTheFlowsOfEndingServers(t *testing.T) {
 		"QUIC":                {QUIC: true},
 		"a check that passes": {Proto: dpr.UDP, Check: passes},
 	}
-	for name, tt := range map[string]struct{ isStandalone, closesSocket, moves bool }{
+	for name, tt := range map[string]struct{ isCommand, closesSocket, moves bool }{
 		"an embedder closes its socket": {closesSocket: true, moves: true},
 		"an embedder leaves it open":    {moves: true},
-		"the command's server has gone": {isStandalone: true, closesSocket: true, moves: true},
-		"the command's server goes on":  {isStandalone: true},
+		"the command's server has gone": {isCommand: true, closesSocket: true, moves: true},
+		"the command's server goes on":  {isCommand: true},
 	} {
 		for kind, service := range services {
 			bubble.Run(t, name+", "+kind, func(t *testing.T) {
 				p := newUDPPair(t, service)
-				if tt.isStandalone {
-					access.Supervisor(p.Node(1)).SetStandalone()
+				if tt.isCommand {
+					require.NoError(t, access.Supervisor(p.Node(1)).Reconfigure(access.Command{Config: p.Config(1)}.Source()))
 				}
 				if tt.closesSocket {
 					require.NoError(t, p.socket.Close())

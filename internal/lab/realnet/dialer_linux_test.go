@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/node/access"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform/native"
 )
 
@@ -46,7 +45,7 @@ func TestDialledHostServes(t *testing.T) {
 					cfg := h.role(sendTo).config()
 					cfg.Services[0].BalancePeers = true
 					cfg.Logger = h.loggerFor(t, cfg)
-					h.node = lab.CallOn(t, h, func() (*node.Node, error) { return access.Start(dialingMachine{host: h.Host}, cfg, supervisor.Options{}) })
+					h.node = lab.CallOn(t, h, func() (*node.Node, error) { return access.Start(dialingMachine{host: h.Host}, cfg) })
 					t.Cleanup(func() { require.NoError(t, h.node.Close()) })
 				}
 				a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]

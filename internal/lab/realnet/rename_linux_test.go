@@ -8,14 +8,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/node/access"
 )
 
 // openNamed starts a node with the default ID, on a thread whose hostname is name.
 func (h *host) openNamed(t *testing.T, cfg node.Config, name string) {
 	t.Helper()
 	cfg.ID = ""
-	cfg.RequireRouter = true
 	cfg.Logger = h.loggerFor(t, cfg)
 	require.NoError(t, h.Do(func() (err error) {
 		if err := unix.Unshare(unix.CLONE_NEWUTS); err != nil {
@@ -24,11 +22,10 @@ func (h *host) openNamed(t *testing.T, cfg node.Config, name string) {
 		if err := unix.Sethostname([]byte(name)); err != nil {
 			return err
 		}
-		h.node, err = node.Start(cfg)
+		h.node, err = startCommand(cfg)
 		return err
 	}))
 	n := h.node
-	access.Supervisor(n).SetStandalone()
 	h.stop = func() { require.NoError(t, n.Close()) }
 	t.Cleanup(h.stop)
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/node/hook"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
@@ -16,9 +17,56 @@ import (
 
 var inside = hook.Node.(hook.Funcs[node.Config, node.Node])
 
-// Start is node.Start on any machine, and with the options that no Config has.
-func Start(m platform.Machine, cfg node.Config, options supervisor.Options) (*node.Node, error) {
-	return inside.Start(m, cfg, options)
+// Start is node.Start on any machine.
+func Start(m platform.Machine, cfg node.Config) (*node.Node, error) {
+	return start(m, Source(cfg), status.Drains{})
+}
+
+func start(m platform.Machine, source spec.Source, drains status.Drains) (*node.Node, error) {
+	first, err := source(nil)
+	if err != nil {
+		return nil, err
+	}
+	s, err := supervisor.Start(m, first, source, drains)
+	if err != nil {
+		return nil, err
+	}
+	return inside.NewNode(s), nil
+}
+
+// A Command is the configuration of the carom command's node, or of a rig that stands for the command.
+type Command struct {
+	node.Config
+	spec.CommandSettings
+	Drains status.Drains // those that the last router has left
+}
+
+// Start starts the command's node on a machine.
+func (c Command) Start(m platform.Machine) (*node.Node, error) { return start(m, c.Source(), c.Drains) }
+
+// Source is the function Source for the command, which has a socket of its own.
+func (c Command) Source() spec.Source {
+	c.NoSocket = true
+	source := Source(c.Config)
+	return func(old *spec.Spec) (*spec.Spec, error) {
+		sp, err := source(old)
+		if err != nil {
+			return nil, err
+		}
+		sp.IsCommand = true
+		sp.CommandSettings = c.CommandSettings
+		if old == nil {
+			return sp, nil
+		}
+		return sp, sp.ValidateChange(old)
+	}
+}
+
+// DescribeFixed is spec.Spec.DescribeFixed for the command.
+func (c Command) DescribeFixed() string {
+	sp := Draft(c.Config)
+	sp.CommandSettings = c.CommandSettings
+	return sp.DescribeFixed()
 }
 
 // Supervisor returns what does the work of a node.

@@ -24,7 +24,6 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/node/access"
 	"github.com/carom-dpr/carom/internal/node/spec"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/platform/platformtest"
 	"github.com/carom-dpr/carom/lb"
@@ -32,7 +31,7 @@ import (
 
 // startNode starts a node whose router gets the parts.
 func startNode(t *testing.T, cfg node.Config, parts platform.Parts) *node.Node {
-	n, err := access.Start(platformtest.Prepared{Parts: parts}, cfg, supervisor.Options{})
+	n, err := access.Start(platformtest.Prepared{Parts: parts}, cfg)
 	require.NoError(t, err)
 	return n
 }
@@ -132,7 +131,7 @@ func TestCloseInterruptsARebuildWithStuckPolicies(t *testing.T) {
 	})
 }
 
-// Close resets only if no state can stay. A deploy does not close a standalone router, so that has no ResetsAtStop.
+// Close resets only if no state can stay. A deploy does not close the command, so that has no ResetsAtStop.
 func TestWhenCloseResets(t *testing.T) {
 	for name, tt := range map[string]struct {
 		isPinned, isUserspace, noPin bool
@@ -143,7 +142,7 @@ func TestWhenCloseResets(t *testing.T) {
 		"user space":            {isUserspace: true},
 		"user space with NoPin": {isUserspace: true, noPin: true, resets: true},
 	} {
-		for program, isStandalone := range map[string]bool{"an embedder": false, "the command": true} {
+		for program, isCommand := range map[string]bool{"an embedder": false, "the command": true} {
 			bubble.Run(t, name+", "+program, func(t *testing.T) {
 				cfg, parts := singleNodeParts()
 				cfg.NoPin = tt.noPin
@@ -153,10 +152,10 @@ func TestWhenCloseResets(t *testing.T) {
 				}
 				d := new(slowDatapath)
 				n := d.startOn(t, cfg, parts)
-				if isStandalone {
-					access.Supervisor(n).SetStandalone()
+				if isCommand {
+					require.NoError(t, access.Supervisor(n).Reconfigure(access.Command{Config: cfg}.Source()))
 				}
-				require.Equal(t, tt.resets && !isStandalone, access.Inspector(n).Status().ResetsAtStop)
+				require.Equal(t, tt.resets && !isCommand, access.Inspector(n).Status().ResetsAtStop)
 				require.Equal(t, !tt.resets, access.Inspector(n).Status().Restartable)
 				require.NoError(t, n.Close())
 				require.Equal(t, tt.resets, d.hasReset.Load())

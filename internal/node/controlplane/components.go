@@ -53,8 +53,6 @@ type Owner struct {
 	PeerNames *resolve.Cache
 	// Dialer has the program's own connections to the cluster. It may be nil.
 	Dialer *dialer.Dialer
-	// IsStandalone reports whether all servers are other programs.
-	IsStandalone func() bool
 }
 
 // components are what a Run starts and the loop sets up. They are set once, and each guards its own state. Only these

@@ -26,7 +26,7 @@ type ManualRun struct {
 func newOwner() Owner {
 	var none atomic.Pointer[status.Drains]
 	none.Store(new(status.Drains))
-	return Owner{ProgramCalls: new(callback.Watch), Drains: &none, PeerNames: new(resolve.Cache), IsStandalone: func() bool { return false }}
+	return Owner{ProgramCalls: new(callback.Watch), Drains: &none, PeerNames: new(resolve.Cache)}
 }
 
 // NewRun returns a router on the parts, which has yet to run.

@@ -15,15 +15,16 @@ import (
 // beginClose finds the servers that end with this router, and reports them to the peers as unhealthy. It also decides whether
 // the router resets its redirected connections. A router that has failed never does, since the node may start the next.
 func (l *loop) beginClose() {
+	sp := l.state.Load().spec
 	mustReset := !l.connectionsSurvive()
 	if mustReset {
 		l.publish(func(st *loopState) { st.shutdown = shutdownResetting })
-	} else if !l.owner.IsStandalone() {
+	} else if !sp.IsCommand {
 		l.publish(func(st *loopState) { st.finishesRequests = true })
 	}
-	hasEndingServers := l.pickers.FindEndingServers(l.owner.IsStandalone())
+	hasEndingServers := l.pickers.FindEndingServers(sp.IsCommand)
 	if hasEndingServers {
-		l.reporter.reportHealth(l.state.Load().spec)
+		l.reporter.reportHealth(sp)
 	}
 	if hasEndingServers || mustReset {
 		l.updatePickers()

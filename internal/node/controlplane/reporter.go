@@ -154,6 +154,8 @@ func (r *reporter) report(st *loopState) error {
 // whyNoTakeover returns the reason why this host begins no takeover, or "". Reports say only whether there is one, so
 // that the peers stop counting on this host. "carom status" asks each host for its reason.
 func (r *reporter) whyNoTakeover(st *loopState) status.NoTakeover {
+	isBalanced := func(s spec.Service) bool { return !choices.IsDryRun(s.Policy) }
+	isDryRun := len(st.spec.Services) > 0 && !slices.ContainsFunc(st.spec.Services, isBalanced)
 	switch {
 	case st.privilegeLoss.StopsTakeovers:
 		return status.LostPrivileges
@@ -161,7 +163,7 @@ func (r *reporter) whyNoTakeover(st *loopState) status.NoTakeover {
 		return status.TurnedOff
 	case !r.canHold || r.standby.IsUnable(st.own.Config):
 		return status.Unsupported
-	case st.spec.PausesTakeovers:
+	case isDryRun && st.spec.PausesInDryRun:
 		return status.InDryRun
 	}
 	return ""

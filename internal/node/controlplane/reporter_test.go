@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/spec/spectest"
 	"github.com/carom-dpr/carom/internal/platform"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
@@ -120,7 +121,8 @@ func TestWhyAHostTakesNothingOver(t *testing.T) {
 	} {
 		sp := spectest.Host()
 		sp.NoTakeover = tt.isTurnedOff
-		sp.PausesTakeovers = tt.isDryRun
+		sp.PausesInDryRun = tt.isDryRun
+		sp.Services[0].Policy = policies.Stay{}
 		n := new(stub).nodeWith(t, sp)
 		n.loop.reporter.checkPrivileges = func() platform.PrivilegeLoss { return platform.PrivilegeLoss{StopsTakeovers: tt.lacksPrivileges} }
 		n.loop.refreshOwnReport()

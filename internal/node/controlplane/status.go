@@ -111,7 +111,7 @@ func (r *Run) Status() status.Status {
 	st := r.state.Load()
 	sp := st.spec
 	s := r.routineStatus(st)
-	s.ResetsAtStop = !r.owner.IsStandalone() && !r.connectionsSurvive()
+	s.ResetsAtStop = !sp.IsCommand && !r.connectionsSurvive()
 	s.Lost = st.own.Missed()
 	s.Moving = r.standby.ListMoving()
 	s.Notices = r.notifier.Stats()
@@ -393,6 +393,6 @@ func formatPorts(ranges []spec.PortRange) string {
 // isHashed reports whether a service's policy chooses hosts by a hash of the client's address, as the default policy of a
 // persistent service does.
 func isHashed(s *spec.Service) bool {
-	policy, isRendezvous := choices.ByValue(s.Policy).(policies.Rendezvous)
+	policy, isRendezvous := choices.Chooser(s.Policy).(policies.Rendezvous)
 	return isRendezvous && policy.By == policies.ByClient
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 
 	"github.com/carom-dpr/carom/internal/input/setting"
 )
@@ -70,16 +71,20 @@ func (sp *Spec) DescribeFixed() string { return fmt.Sprint(sp.listFixed()) }
 
 // A fixedSetting is one that only a restart can change.
 type fixedSetting struct {
-	field string // its name in node.Config
+	field string // its name in node.Config or CommandSettings
 	value any    // compared as it prints
 }
 
 // listFixed returns the settings that only a restart can change. TestEachFieldOfConfig of package node fails if a new
-// setting is missing here.
+// setting is missing here, and so does TestDocumentedRestarts of package config.
 func (sp *Spec) listFixed() []fixedSetting {
 	transport := "broadcast"
 	if sp.Transport != nil {
 		transport = "custom"
+	}
+	takeovers := "taking over" // The file and the Config spell this setting with opposite booleans.
+	if sp.NoTakeover {
+		takeovers = "not taking over"
 	}
 	tun := "none"
 	if sp.TUN != nil {
@@ -102,7 +107,11 @@ func (sp *Spec) listFixed() []fixedSetting {
 		{"MaxFlows", sp.MaxFlows},
 		{"SYNRate", sp.SYNRate},
 		{"Pin", sp.Pin},
-		{"NoTakeover", sp.NoTakeover},
+		{"NoTakeover", takeovers},
 		{"TakeoverLimit", sp.TakeoverLimit},
+		{"Move", strconv.Quote(sp.Move)},
+		{"HTTP", strconv.Quote(string(sp.HTTP.AppendTo(nil)))},
+		{"HTTPNames", sp.HTTPNames},
+		{"Socket", sp.Socket},
 	}
 }

@@ -104,7 +104,20 @@ type Program struct {
 	PersistenceFile string
 	NoSocket        bool
 	RequireRouter   bool
-	// PausesTakeovers keeps this host from beginning takeovers, as in a dry run. Those that it has begun go on. No Config
-	// sets it; see supervisor.Options.
-	PausesTakeovers bool
+
+	// IsCommand says that the program is the carom command: it is only a router, and the servers are other programs. So its
+	// end is not that of the servers, and no program succeeds its router. Only an access.Command sets these two fields.
+	IsCommand bool
+	CommandSettings
+}
+
+// CommandSettings are those in the command's file that no node.Config has.
+type CommandSettings struct {
+	Move      string         // the program that moves an address to this host; empty for none
+	HTTP      netip.AddrPort // the address of the HTTP server; the zero AddrPort for none
+	HTTPNames []string       // further names that its Host header may have
+	Socket    string         // the path of the socket for commands
+	// PausesInDryRun keeps this host from beginning takeovers while all its services are in a dry run. An operator who
+	// only measures expects carom to touch no address, unless the file asks for takeovers.
+	PausesInDryRun bool
 }

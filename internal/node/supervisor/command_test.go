@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/platform"
 )
@@ -73,7 +74,7 @@ func TestARequiredRouterLetsTheCommandRestart(t *testing.T) {
 		time.AfterFunc(time.Second, func() { m.hasOtherRouter.Store(true) })
 		sp := newSpec()
 		sp.RequireRouter = true
-		_, err := Start(m, sp, unchanged, Options{})
+		_, err := Start(m, sp, unchanged, status.Drains{})
 		require.ErrorIs(t, err, platform.ErrRouterRunning)
 	})
 }

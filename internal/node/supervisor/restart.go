@@ -114,7 +114,7 @@ func (s *Supervisor) openRouter() (*controlplane.Run, error) {
 		return nil, err
 	}
 	s.isTUNTaken = true
-	owner := controlplane.Owner{Inspector: s.inspector, ProgramCalls: &s.programCalls, Drains: &s.drains, PeerNames: &s.peerNames, Dialer: s.dialer, IsStandalone: s.isStandalone.Load}
+	owner := controlplane.Owner{Inspector: s.inspector, ProgramCalls: &s.programCalls, Drains: &s.drains, PeerNames: &s.peerNames, Dialer: s.dialer}
 	r, err := controlplane.New(&sp, parts, owner)
 	if err == nil {
 		s.hadRouter.Store(true)

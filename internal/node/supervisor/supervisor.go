@@ -49,8 +49,6 @@ type Supervisor struct {
 	failure     error // why a required router has ended by itself
 	closeErr    error // from ending the router
 
-	isStandalone atomic.Bool // the program is only a router, and other programs are the servers
-
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
 	// change. Anybody may read the specification.
 	changing     sync.Mutex
@@ -74,21 +72,12 @@ type nodeState struct {
 	alone  error
 }
 
-// Options are what this module can choose at a node's start, beside the Config. Reconfigure keeps them.
-type Options struct {
-	// Drains hold from the first packet and the first report.
-	Drains status.Drains
-	// PausesTakeovers keeps this host from beginning takeovers, as in a dry run. Only Reload changes that.
-	PausesTakeovers bool
-}
-
 // Start opens a node's first router on a machine, or lets the host serve alone. It fails if the machine blames a setting, or if a
 // required router does not open. The node owns the specification's TUN from now on, even after an error. The source
-// must be the one that has made the first specification.
-func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Options) (*Supervisor, error) {
+// must be the one that has made the first specification. The drains hold from the first packet and the first report.
+func Start(m platform.Machine, first *spec.Spec, source spec.Source, drains status.Drains) (*Supervisor, error) {
 	sp := new(*first)
 	sp.ID = controlplane.InheritedID(m, first)
-	sp.PausesTakeovers = options.PausesTakeovers
 	s := &Supervisor{
 		machine:      m,
 		source:       source,
@@ -97,7 +86,7 @@ func Start(m platform.Machine, first *spec.Spec, source spec.Source, options Opt
 	}
 	s.dialer = dialer.New(m.Dial, s.findDialPlan)
 	s.state.Store(new(nodeState))
-	s.drains.Store(&options.Drains)
+	s.drains.Store(&drains)
 	s.inspector = inspect.New(sp.ID, s.programCalls.Logger(sp.Logger), s.findSource)
 	sp.Logger = s.inspector.Log
 	if sp.ID != first.ID {
@@ -183,17 +172,6 @@ func (s *Supervisor) Reconfigure(source spec.Source) error {
 	})
 }
 
-// Reload is Reconfigure for the command, whose file also says whether takeovers pause. Both change at once, or neither does.
-func (s *Supervisor) Reload(source spec.Source, pausesTakeovers bool) error {
-	return s.Reconfigure(func(old *spec.Spec) (*spec.Spec, error) {
-		next, err := source(old)
-		if err == nil {
-			next.PausesTakeovers = pausesTakeovers
-		}
-		return next, err
-	})
-}
-
 // Drain replaces the drain of the whole host, and keeps those of single services.
 func (s *Supervisor) Drain(what status.Drain) {
 	_ = s.changeDrains(func(all *status.Drains) error {
@@ -201,11 +179,6 @@ func (s *Supervisor) Drain(what status.Drain) {
 		return nil
 	})
 }
-
-// SetStandalone says that this program is only a router, as the command is, and that the servers are other programs.
-// Close then does not count the UDP sockets of this process as servers that end. "carom status" does not say that the
-// router resets its connections at a stop, since a server's deploy does not close the node.
-func (s *Supervisor) SetStandalone() { s.isStandalone.Store(true) }
 
 // changeDrains edits a copy of the drains, and returns when it holds. A router that this call does not see yet reads the
 // drains before it starts its goroutines. A router that has begun to end ignores them.

@@ -19,6 +19,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/input/setting"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/spec"
@@ -134,7 +135,7 @@ func findingAddr(hasAddr *atomic.Bool) func(*spec.Spec) (*spec.Spec, error) {
 // withNode runs a test on a fake clock, with a node that has made its first attempt at a router.
 func withNode(t *testing.T, m *fakeMachine, sp *spec.Spec, test func(*testing.T, *Supervisor)) {
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Start(m, sp, unchanged, Options{})
+		s, err := Start(m, sp, unchanged, status.Drains{})
 		require.NoError(t, err)
 		defer s.Close()
 		test(t, s)
@@ -180,7 +181,7 @@ func TestAMissingAddressIsLookedForAgain(t *testing.T) {
 	sp := newSpec()
 	sp.AddrErr = errNoRoute
 	synctest.Test(t, func(t *testing.T) {
-		s, err := Start(new(fakeMachine), sp, findingAddr(&hasAddr), Options{})
+		s, err := Start(new(fakeMachine), sp, findingAddr(&hasAddr), status.Drains{})
 		require.NoError(t, err)
 		defer s.Close()
 		require.ErrorIs(t, whyAloneAfter(s, time.Minute), errNoRoute)
@@ -242,7 +243,7 @@ func TestWhenAStartFails(t *testing.T) {
 		sp := newSpec()
 		sp.TUN = tun
 		sp.RequireRouter = tt.isRequired
-		_, err := Start(new(fakeMachine).fail(tt.failure), sp, unchanged, Options{})
+		_, err := Start(new(fakeMachine).fail(tt.failure), sp, unchanged, status.Drains{})
 		require.ErrorIs(t, err, tt.failure, name)
 		require.EqualValues(t, 1, tun.closes.Load(), name)
 	}

@@ -22,9 +22,9 @@ const (
 )
 
 // markTUN gives the router's TUN its alternative name. After a failure, other programs go by the name of the executable.
-func (m Machine) markTUN() {
+func markTUN(sp *spec.Spec) {
 	name := programAltName
-	if m.IsCommand {
+	if sp.IsCommand {
 		name = commandAltName
 	}
 	if link, err := netlink.LinkByName(datapath.TUNName); err == nil {
@@ -52,7 +52,7 @@ func isCommand(altNames []string, who string) bool {
 // command runs with BPF as another user, a program sees only that the interface has BPF programs. Those may as well be
 // other software's, and the program then waits in vain.
 func (m Machine) MayCommandReturn(sp *spec.Spec) bool {
-	if m.IsCommand || !sp.KeepsState() || m.IsRouterRunning() {
+	if sp.IsCommand || !sp.KeepsState() || m.IsRouterRunning() {
 		return false
 	}
 	var last platform.Origin

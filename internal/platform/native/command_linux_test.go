@@ -33,11 +33,12 @@ func TestTheTUNSaysWhoseRouterItIs(t *testing.T) {
 		require.NoError(t, h.DoWithCapabilities(0, func() error { isSeen = Machine{}.IsCommandRunning(); return nil }))
 		return isSeen
 	}
-	for _, m := range []Machine{{IsCommand: true}, {}} {
+	for _, isCommands := range []bool{true, false} {
 		o := openerAt("192.0.2.1")
-		o.machine, o.tunName = m, datapath.TUNName
+		o.spec.IsCommand = isCommands
+		o.tunName = datapath.TUNName
 		require.NoError(t, errors.Join(h.Do(o.openNetwork), h.Do(o.openUserspace)))
-		require.Equal(t, m.IsCommand, seesCommand())
+		require.Equal(t, isCommands, seesCommand())
 		require.NoError(t, o.parts.Close())
 		require.False(t, seesCommand(), "the router has ended")
 	}

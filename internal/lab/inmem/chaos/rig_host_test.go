@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/node/access"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -110,7 +109,6 @@ func (h *host) startRouter() {
 		ForwardingMode:  h.w.mode,
 		PersistenceFile: p.file,
 		RequireRouter:   true,
-		NoSocket:        true,
 		Logger:          slog.New(slog.NewTextHandler(routerLog{p}, nil)),
 		Services: []node.Service{
 			{Name: webService, Port: webPort, Policy: h.w.webPolicy, Persistence: h.w.webPersistence},
@@ -124,9 +122,8 @@ func (h *host) startRouter() {
 		cfg.Peers = append(cfg.Peers, peer.addr.String())
 	}
 	var err error
-	p.node, err = access.Start(p, cfg, supervisor.Options{})
+	p.node, err = access.Command{Config: cfg}.Start(p)
 	must(err)
-	access.Supervisor(p.node).SetStandalone()
 }
 
 func (h *host) stopRouter() {

@@ -21,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/internal/load/resolve"
 	"github.com/carom-dpr/carom/internal/node/access"
 	"github.com/carom-dpr/carom/internal/node/spec"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -156,7 +155,7 @@ func (p *ring) startNode(number, size int, configure func(*node.Config)) *testNo
 	socket, err := h.ListenUDP(80)
 	require.NoError(p.t, err)
 	go dprtest.ReplyWith(socket, "reply")
-	h.node, err = access.Start(holdingMachine{h.Machine()}, cfg, supervisor.Options{})
+	h.node, err = access.Start(holdingMachine{h.Machine()}, cfg)
 	require.NoError(p.t, err)
 	p.network.Go(keep(h.node))
 	return h

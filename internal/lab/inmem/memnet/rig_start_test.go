@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/node/access"
-	"github.com/carom-dpr/carom/internal/node/supervisor"
 	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/platform/platformtest"
 )
@@ -26,12 +25,7 @@ func TestMain(m *testing.M) {
 // startOn starts a node on the parts, as the command starts its own.
 func startOn(cfg node.Config, parts platform.Parts) (*node.Node, error) {
 	cfg.RequireRouter = true
-	n, err := access.Start(platformtest.Prepared{Parts: parts}, cfg, supervisor.Options{})
-	if err != nil {
-		return nil, err
-	}
-	access.Supervisor(n).SetStandalone()
-	return n, nil
+	return access.Command{Config: cfg}.Start(platformtest.Prepared{Parts: parts})
 }
 
 // keep returns a function that closes the node when ctx is done.
