@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 )
 
@@ -29,39 +27,14 @@ func (s *Settings) Notes() (notes []string) {
 		}
 	}
 	const httpPort, httpsPort = 80, 443
-	for _, plain := range s.listPersistentAt(httpPort) {
-		for _, secure := range s.listPersistentAt(httpsPort) {
-			if plain != secure && s.shareAddr(plain, secure) {
+	for _, plain := range s.listTCPServicesAt(httpPort) {
+		for _, secure := range s.listTCPServicesAt(httpsPort) {
+			areBothPersistent := plain.Name != secure.Name && plain.Persistence > 0 && secure.Persistence > 0
+			if areBothPersistent && slices.ContainsFunc(plain.Addrs, func(a netip.Addr) bool { return slices.Contains(secure.Addrs, a) }) {
 				notes = append(notes, fmt.Sprintf("ports 80 and 443 are in two persistent services, %s and %s. Each binds its clients by itself, "+
 					"so a drain can split a client between two servers. Use one service for both, with port: [80, 443]", plain.Name, secure.Name))
 			}
 		}
 	}
 	return notes
-}
-
-// listPersistentAt returns the persistent TCP services that have a port.
-func (s *Settings) listPersistentAt(port uint16) (found []*node.Service) {
-	for i, service := range s.Services {
-		if service.Persistence == 0 || service.Proto == dpr.UDP {
-			continue
-		}
-		for _, ports := range service.Ports() {
-			if ports.First <= port && port <= ports.Last {
-				found = append(found, &s.Services[i])
-			}
-		}
-	}
-	return found
-}
-
-// shareAddr reports whether clients reach two services at the same address.
-func (s *Settings) shareAddr(a, b *node.Service) bool {
-	addrsOf := func(service *node.Service) []netip.Addr {
-		if len(service.Addrs) == 0 {
-			return []netip.Addr{s.Addr}
-		}
-		return service.Addrs
-	}
-	return slices.ContainsFunc(addrsOf(a), func(addr netip.Addr) bool { return slices.Contains(addrsOf(b), addr) })
 }
