@@ -146,6 +146,7 @@ func callSite(stack string) (names, lines string) {
 			if lines == "" {
 				return "", ""
 			}
+			line, _, _ = strings.Cut(line, " +0x") // The compiler may inline a test's helper in only some of its callers.
 			return names, lines + line
 		case strings.HasPrefix(function, "github.com/carom-dpr/carom/"):
 			names, lines = receiverAndPath.ReplaceAllString(function, "")+" "+names, lines+line
