@@ -2,7 +2,6 @@ package endtoend
 
 import (
 	"net/netip"
-	"regexp"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -28,9 +27,7 @@ var addressSituations = []situation{
 			h1.shell("ip addr del 198.51.100.50/24 dev eth0")
 			h2.shell("ip addr add 198.51.100.50/24 dev eth0")
 			s.gateway.shell("ip neigh flush to 198.51.100.50")
-			if !s.control {
-				h2.awaitLine("status", "h2 "+redirectsNone, "h1", "198.51.100.50")
-			}
+			s.awaitLine(h2, "status", "h2 "+redirectsNone, "h1", "198.51.100.50")
 			h2.frontend = vip
 			require.Zero(s.t, s.countRedirects(h2, 12, useOnce))
 		},
@@ -52,9 +49,7 @@ var addressSituations = []situation{
 			for _, c := range s.held {
 				require.NotEqual(s.t, "h3", c.server)
 			}
-			if !s.control {
-				s.host(1).awaitLine("doctor", "h1 "+redirectsNone, "h3")
-			}
+			s.awaitLine(s.host(1), "doctor", "h1 "+redirectsNone, "h3")
 		},
 	},
 }
@@ -85,10 +80,7 @@ func balanceSharedAddresses(s *site) {
 	if s.control {
 		return
 	}
-	await(s.t, "all paths take the tunnel", func() (string, bool) {
-		out, _ := h1.carom("status")
-		return out, regexp.MustCompile(`Paths between hosts: \d+ by tunnel\.`).MatchString(out)
-	})
+	h1.awaitOutput("status", `Paths between hosts: \d+ by tunnel\.`)
 	for _, h := range s.hosts[1:] {
 		require.Zero(s.t, h.readMetric(`carom_flows_decided_total{outcome="redirected",service="web"}`), "%s has decided again", h.Name())
 	}

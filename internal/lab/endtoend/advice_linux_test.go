@@ -37,7 +37,6 @@ type layout struct {
 func TestAdviceOnSwitchingOff(t *testing.T) {
 	lab.Require(t)
 	t.Parallel()
-	var running sync.WaitGroup // the rows mostly wait, so more of them run at once than t.Parallel would allow
 	for i, l := range []layout{
 		{name: "lan", sites: [][]int{{1, 2, 3}}, arpSuffices: true},
 		{name: "source-filter", sites: [][]int{{1, 2, 3}}, filters: true},
@@ -46,12 +45,12 @@ func TestAdviceOnSwitchingOff(t *testing.T) {
 	} {
 		for k, moves := range []bool{false, true} {
 			datapath := datapaths[(i+k)%len(datapaths)]
-			running.Go(func() {
-				t.Run(fmt.Sprintf("%s/move=%v/%s", l.name, moves, datapath), func(t *testing.T) { l.switchOff(newSite(t, 3, datapath), moves) })
+			t.Run(fmt.Sprintf("%s/move=%v/%s", l.name, moves, datapath), func(t *testing.T) {
+				t.Parallel()
+				l.switchOff(newSite(t, 3, datapath), moves)
 			})
 		}
 	}
-	running.Wait()
 }
 
 // switchOff drains h1 while it forwards connections, and switches it off whatever the command says.
@@ -76,9 +75,7 @@ func (l layout) switchOff(s *site, moves bool) {
 			strings.Contains(examined, "no peer can take over") != isTakenOver
 	})
 
-	require.NoError(t, h1.router.Signal(unix.SIGSTOP)) // or the router would see its links go down, and warn
-	h1.shell("ip link set group default down")
-	h1.stopRouter(unix.SIGKILL)
+	h1.cutOff()
 	if moves {
 		l.moveAddressOf(s, h1)
 	}
@@ -142,7 +139,6 @@ func (l layout) moveAddressOf(s *site, owner *host) {
 func TestAdviceOfDryRun(t *testing.T) {
 	lab.Require(t)
 	t.Parallel()
-	var running sync.WaitGroup
 	for name, tt := range map[string]struct {
 		datapath string
 		dialled  []int // by each client
@@ -151,31 +147,29 @@ func TestAdviceOfDryRun(t *testing.T) {
 		"uneven": {bpf, []int{1, 1, 1, 1, 1, 1, 1, 1, 2, 2}, `balancing would help: in the last \d.* at h1 and .* at h2`},
 		"even":   {userspace, []int{1, 1, 1, 2, 2, 2}, `balancing would not help: in the last \d`},
 	} {
-		running.Go(func() {
-			t.Run(name, func(t *testing.T) {
-				s := newSite(t, 2, tt.datapath)
-				h1 := s.host(1)
-				s.configureAll("services", "[{name: web, port: 80, policy: stay}]")
-				for _, h := range s.hosts {
-					h.serveWithTwoWorkers()
-				}
-				s.startRouters()
-				h1.awaitLine("doctor", "too few clients to tell")
-				require.Zero(t, s.compareMeanWaits(tt.dialled))
-				verdict, _ := h1.carom("doctor")
-				require.Regexp(t, tt.want, verdict)
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t, 2, tt.datapath)
+			h1 := s.host(1)
+			s.configureAll("services", "[{name: web, port: 80, policy: stay}]")
+			for _, h := range s.hosts {
+				h.serveWithTwoWorkers()
+			}
+			s.startRouters()
+			h1.awaitLine("doctor", "too few clients to tell")
+			require.Zero(t, s.compareMeanWaits(tt.dialled))
+			verdict, _ := h1.carom("doctor")
+			require.Regexp(t, tt.want, verdict)
 
-				s.configureAll("services", "[{name: web, port: 80}]")
-				for _, h := range s.hosts {
-					h.writeConfig()
-					require.NoError(t, h.router.Signal(unix.SIGHUP))
-				}
-				await(t, "the figures start anew", func() (string, bool) { return "", h1.readMeanWait()+s.host(2).readMeanWait() == 0 })
-				require.Positive(t, s.compareMeanWaits([]int{1, 1, 1, 1}))
-			})
+			s.configureAll("services", "[{name: web, port: 80}]")
+			for _, h := range s.hosts {
+				h.writeConfig()
+				require.NoError(t, h.router.Signal(unix.SIGHUP))
+			}
+			await(t, "the figures start anew", func() (string, bool) { return "", h1.readMeanWait()+s.host(2).readMeanWait() == 0 })
+			require.Positive(t, s.compareMeanWaits([]int{1, 1, 1, 1}))
 		})
 	}
-	running.Wait()
 }
 
 // serveWithTwoWorkers answers a line with the host's name, for which a worker takes 200 ms.

@@ -8,8 +8,6 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"regexp"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -21,10 +19,7 @@ import (
 
 // In these plays a user of h1, who has neither the key nor the page's secret, tries to use up h1's allowance at h2.
 
-func useRoundRobin(s *site) { s.configureAll("services", webRoundRobin) }
-
 func gossipOverIPv6(s *site) {
-	useRoundRobin(s)
 	s.configureAll("addr", `"2001:db8:1::@"`)
 	s.configureAll("transport", "gossip")
 	s.configureAll("peers", `["2001:db8:1::1", "2001:db8:1::2"]`)
@@ -97,8 +92,7 @@ func floodPage(s *site) {
 		return err == nil && response.StatusCode == want
 	})
 	defer a.stop()
-	sent, err := strconv.ParseInt(regexp.MustCompile(`packets (\d+)`).FindStringSubmatch(h1.shell("nft list table ip calls"))[1], 10, 64)
-	require.NoError(s.t, err)
+	sent := int64(h1.readCounter("table ip calls"))
 	require.Less(s.t, sent, a.made.Load()/4, "h1 calls h2 for a stranger")
 	s.requireCallsWork(s.host(2))
 }

@@ -1,14 +1,12 @@
 package endtoend
 
 import (
-	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -53,27 +51,22 @@ var applicationSituations = []situation{
 	{
 		// Players are silent while routers come and go, and their servers go on.
 		name: "udp-outlives-routers", noNAT: true, warns: []string{logtest.Outage},
-		arrange: func(s *site) {
-			s.addClients()
-			s.configureAll("services", "[{name: game, protocol: udp, port: 80, policy: rr, "+bothFamilies+"}]")
-		},
-		play: outliveRouters,
+		services: "[{name: game, protocol: udp, port: 80, policy: rr, " + bothFamilies + "}]",
+		arrange:  (*site).addClients,
+		play:     outliveRouters,
 	},
 	{
 		name: "quic-migration", noNAT: true,
-		arrange: func(s *site) {
-			s.addClients()
-			s.configureAll("services", "[{name: h3, protocol: quic, port: 80, policy: rr, "+bothFamilies+"}]")
-		},
-		play: migrateQUIC,
+		services: "[{name: h3, protocol: quic, port: 80, policy: rr, " + bothFamilies + "}]",
+		arrange:  (*site).addClients,
+		play:     migrateQUIC,
 	},
 }
 
-// dialPeer connects one host to another.
-func (h *host) dialPeer(k kind, port uint16) *connection {
-	conn := h.DialForTest(h.t, k.network, netip.AddrPortFrom(k.to, port).String())
-	c := &connection{Conn: conn}
-	require.NoError(h.t, c.readGreeting(""))
+// dialPeer connects a machine to a host on its network.
+func (m machine) dialPeer(k kind, port uint16) *connection {
+	c := &connection{Conn: m.DialForTest(m.t, k.network, netip.AddrPortFrom(k.to, port).String())}
+	require.NoError(m.t, c.readGreeting(""))
 	return c
 }
 
@@ -82,7 +75,7 @@ func (h *host) drain(flags ...string) string { return h.mustCarom("drain", flags
 
 func meanOneHost(s *site) {
 	h1, h2 := s.host(1), s.host(2)
-	kinds := []kind{{"tcp", h1.Addr4()}, {"tcp", h1.Addr6()}, {"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
+	kinds := kindsAt(h1)
 	script := func(k kind) *connection { return s.dialAs(0, k, 80) }
 	replica := func(k kind) *connection { return h2.dialPeer(k, 80) }
 	requireStays := func(dial func(kind) *connection, reason string) {
@@ -92,10 +85,7 @@ func meanOneHost(s *site) {
 				require.Equal(s.t, "h1", dial(k).server, k)
 			}
 			if client := dial(k).LocalAddr().String(); !s.control {
-				await(s.t, "explain names the reason", func() (string, bool) {
-					out, _ := h1.carom("explain", client)
-					return out, strings.Contains(out, reason)
-				})
+				h1.awaitOutput("explain "+client, reason)
 			}
 		}
 	}
@@ -117,9 +107,7 @@ func meanOneHost(s *site) {
 	await(s.t, "the standby refuses its peer", func() (string, bool) {
 		isRefused := false
 		for _, peer := range s.hosts[1:] { // The standby itself gets no answer.
-			ctx, cancel := context.WithTimeout(s.t.Context(), time.Second)
-			_, err := peer.DialContext(ctx, "tcp", "198.51.100.1:80")
-			cancel()
+			_, err := peer.dialWithin(time.Second, h1.Addr4())
 			require.Error(s.t, err, "nor for a peer")
 			isRefused = isRefused || errors.Is(err, unix.ECONNREFUSED)
 		}
@@ -155,10 +143,7 @@ func drainUDP(s *site) {
 	players, servers := s.dialAsAll(kinds, 80)
 	var devices []net.Conn
 	for i := range senders {
-		c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(kinds[i%2].to, 514).String())
-		require.NoError(s.t, err)
-		defer c.Close()
-		devices = append(devices, c)
+		devices = append(devices, s.client.DialForTest(s.t, "udp", netip.AddrPortFrom(kinds[i%2].to, 514).String()))
 	}
 	awaitLogs := func(at ...int) {
 		await(s.t, fmt.Sprint("the devices log at, and are all the load of, the hosts ", at), func() (string, bool) {

@@ -27,15 +27,17 @@ import (
 // In these situations handshakes are not what they seem, or strangers use up what the hosts need.
 var attackSituations = []situation{
 	{name: "malicious", warns: []string{logtest.Redispatches}, noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
-	{name: "page-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPage},
-	{name: "control-port-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPeerPorts(6080)},
-	{name: "gossip-port-flood-ipv6", warns: []string{"report-refused"}, hosts: 2, heavy: true, arrange: gossipOverIPv6, play: floodPeerPorts(6080, 6082)},
-	{name: "forged", noNAT: true, arrange: func(s *site) { s.configureAll("services", webRoundRobin) }, play: forgeHandshakes},
+	{name: "page-flood", hosts: 2, heavy: true, services: webRoundRobin, play: floodPage},
+	{name: "control-port-flood", hosts: 2, heavy: true, services: webRoundRobin, play: floodPeerPorts(6080)},
+	{
+		name: "gossip-port-flood-ipv6", warns: []string{"report-refused"}, hosts: 2, heavy: true, services: webRoundRobin,
+		arrange: gossipOverIPv6, play: floodPeerPorts(6080, 6082),
+	},
+	{name: "forged", noNAT: true, services: webRoundRobin, play: forgeHandshakes},
 	{
 		// Each SYN has a request, which servers take without a cookie. No SYN-ACK leaves h2.
-		name: "fast-open", manual: true, warns: []string{logtest.Redispatches},
+		name: "fast-open", manual: true, warns: []string{logtest.Redispatches}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.shellOnAll("echo $((0x603)) >/proc/sys/net/ipv4/tcp_fastopen")
 			s.client.shell("echo 5 >/proc/sys/net/ipv4/tcp_fastopen")
 			s.host(2).shell("nft 'table ip synack { chain out { type filter hook output priority filter; tcp sport 80 tcp flags syn counter drop; }; }'")
@@ -60,8 +62,7 @@ type hostStatus struct {
 
 func (h *host) readStatus() hostStatus {
 	h.t.Helper()
-	out, status := h.carom("status", "--json")
-	require.Zero(h.t, status, out)
+	out := h.mustCarom("status", "--json")
 	var cluster struct{ Hosts []hostStatus }
 	require.NoError(h.t, json.Unmarshal([]byte(out), &cluster), out)
 	i := slices.IndexFunc(cluster.Hosts, func(v hostStatus) bool { return v.ID == h.Name() })
@@ -189,8 +190,7 @@ func (s *site) requireShareOfPeers(to *host) {
 // attack makes handshakes with a host until stop is called. It retransmits each SYN at once, as if no reply had come, and
 // ignores the first reply. Then it completes the handshake with whoever replies, and has the server end the connection.
 func (s *site) attack(to *host) (stop func()) {
-	replies, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")
-	require.NoError(s.t, err)
+	replies := s.nat.ListenPacketForTest(s.t, "ip4:tcp", "0.0.0.0")
 	ctx, cancel := context.WithCancel(s.t.Context())
 	frontend := netip.AddrPortFrom(to.frontend, 80)
 	sourceOf := func(port uint16) netip.AddrPort {

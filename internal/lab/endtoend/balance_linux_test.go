@@ -22,13 +22,11 @@ import (
 
 // In these situations the default policy needs load notices.
 var balanceSituations = []situation{
-	{name: "active-connections", hosts: 2, arrange: useTwoRoundRobins, play: func(s *site) { countActiveConnections(s, false) }},
+	{name: "active-connections", hosts: 2, services: twoRoundRobins, needsRouters: true, play: func(s *site) { countActiveConnections(s, false) }},
 	{
-		name: "active-connections-ipv6", hosts: 2, play: func(s *site) { countActiveConnections(s, true) },
-		arrange: func(s *site) {
-			dialByIPv6(s)
-			s.configureAll("services", strings.ReplaceAll(twoRoundRobins, "}", `, addrs: ["2001:db8:1::@"]}`))
-		},
+		name: "active-connections-ipv6", hosts: 2, needsRouters: true, play: func(s *site) { countActiveConnections(s, true) },
+		services: strings.ReplaceAll(twoRoundRobins, "}", `, addrs: ["2001:db8:1::@"]}`),
+		arrange:  dialByIPv6,
 	},
 	{name: "keep-alive-reload", hosts: 2, arrange: answerOnlyQuestions, play: reloadWithKeepAlive},
 	{
@@ -50,13 +48,9 @@ var balanceSituations = []situation{
 			s.filterFamily("inet", "drop", stateful, routerPorts, "udp dport 80 accept")
 		},
 		play: func(s *site) {
-			dial := func() {
-				c, err := s.dialFrom("udp", 0, s.host(1))
-				require.NoError(s.t, err)
-				require.NoError(s.t, c.Close())
-			}
-			if dial(); !s.control {
-				requireNotices(s, dial)
+			s.dialOnce("udp", s.host(1))
+			if !s.control {
+				requireNotices(s)
 			}
 		},
 	},
@@ -64,22 +58,14 @@ var balanceSituations = []situation{
 
 const twoRoundRobins = "[{name: web, port: 80, policy: rr}, {name: game, protocol: udp, port: 80, policy: rr}]"
 
-func useTwoRoundRobins(s *site) { s.configureAll("services", twoRoundRobins) }
-
 // countActiveConnections requires the same counts of both datapaths, for local and redirected flows of TCP and UDP.
 // With growOld it also waits until the flows are old by the kernel's clock.
 func countActiveConnections(s *site, growOld bool) {
-	if s.control {
-		return
-	}
 	s.awaitRedirect(s.host(1))
 	var all []*connection
 	for range 8 {
 		for _, network := range []string{"tcp", "udp"} {
-			c, err := s.dialFrom(network, 0, s.host(1))
-			require.NoError(s.t, err)
-			defer c.Close()
-			all = append(all, c)
+			all = append(all, s.mustDialBy(network, s.host(1)))
 		}
 	}
 	half := all[:len(all)/2]
@@ -200,8 +186,7 @@ func reloadWithKeepAlive(s *site) {
 	awaitChoice := func(what string, busy []*connection, wantRedirect bool) {
 		await(s.t, what, func() (string, bool) {
 			send(busy, control+"?")
-			c, err := s.dial(h1)
-			require.NoError(s.t, err)
+			c := s.mustDial(h1)
 			defer c.Close()
 			send(busy, control+"x")
 			return c.server + " serves", c.isRedirected() == wantRedirect
@@ -213,11 +198,11 @@ func reloadWithKeepAlive(s *site) {
 }
 
 // requireNotices requires that a peer sends notices because its count moves, and not only to respond to watches.
-func requireNotices(s *site, dial func()) {
+func requireNotices(s *site) {
 	h1 := s.host(1)
 	await(s.t, "h1 gets many more notices than it asks for", func() (string, bool) {
 		for range 4 {
-			dial()
+			s.dialOnce("udp", h1)
 		}
 		notices, watches := h1.readMetric(`carom_notices_received_total{result="notice"}`), h1.readMetric(`carom_notices_sent_total{kind="watch"}`)
 		return fmt.Sprint(notices, " for ", watches, " watches"), notices > watches+10

@@ -28,8 +28,7 @@ func (s *site) addBystanders() {
 // connectBystanders connects each client to both addresses of the host. It leaves no listener.
 func (h *host) connectBystanders(clients ...machine) {
 	const port = 80 + spareOffset
-	ln, err := h.Listen("tcp", fmt.Sprint(":", port))
-	require.NoError(h.t, err)
+	ln := h.ListenForTest(h.t, "tcp", fmt.Sprint(":", port))
 	defer ln.Close()
 	for _, client := range clients {
 		for _, addr := range h.Addrs() {
@@ -45,10 +44,9 @@ func (h *host) connectBystanders(clients ...machine) {
 // connections, and some situations are about hosts that do neither. The interface has a group of its own, so that it
 // stays up when a situation cuts the host off.
 func (s *site) addPod(h *host) machine {
-	added, err := s.lab.AddHostWithPorts(h.fillIn("pod@"))
-	require.NoError(s.t, err)
+	pod := addMachine(s.t, s.lab, h.fillIn("pod@"))
 	h.shell(`ip -batch - <<-END
-		link add pod0 group 1 type veth peer name eth0 netns ` + added.Namespace() + `
+		link add pod0 group 1 type veth peer name eth0 netns ` + pod.Namespace() + `
 		link set pod0 address ee:ee:ee:ee:ee:ee addrgenmode none
 		link set pod0 up
 		route add 10.233.0.2 dev pod0
@@ -56,7 +54,6 @@ func (s *site) addPod(h *host) machine {
 		neighbour add 10.233.0.2 dev pod0 lladdr ee:ee:ee:ee:ee:02
 		neighbour add fd00:233::2 dev pod0 lladdr ee:ee:ee:ee:ee:02
 	END`)
-	pod := machine{added, s.t}
 	pod.shell(`ip -batch - <<-END
 		link set eth0 address ee:ee:ee:ee:ee:02 up
 		address add 10.233.0.2 dev eth0

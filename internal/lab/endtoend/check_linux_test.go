@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -20,7 +21,7 @@ import (
 func TestCheckAgreesWithRun(t *testing.T) { onBoth(t, testCheckAgreesWithRun) }
 
 func testCheckAgreesWithRun(t *testing.T, datapath string) {
-	logtest.Expect(t, "pin cannot be used")
+	logtest.Expect(t, "pin cannot be used", logtest.ServerDown) // the hosts in this file have no server
 	var ingressQdisc, sharedBlock string
 	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
@@ -169,6 +170,7 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 func TestCheckBeforeARestart(t *testing.T) { onBoth(t, testCheckBeforeARestart) }
 
 func testCheckBeforeARestart(t *testing.T, datapath string) {
+	logtest.Expect(t, logtest.ServerDown)
 	s := newSite(t, 1, datapath)
 	h := s.host(1)
 	h.occupy("udp", ":7000")
@@ -208,6 +210,7 @@ func testCheckBeforeARestart(t *testing.T, datapath string) {
 func TestChecksDuringAStart(t *testing.T) { onBoth(t, testChecksDuringAStart) }
 
 func testChecksDuringAStart(t *testing.T, datapath string) {
+	logtest.Expect(t, logtest.ServerDown)
 	h := newSite(t, 1, datapath).host(1)
 	startCheck := func() *exec.Cmd {
 		cmd := h.command("check")
@@ -229,8 +232,8 @@ func testChecksDuringAStart(t *testing.T, datapath string) {
 
 // onBoth runs a test with each datapath, side by side.
 func onBoth(t *testing.T, test func(t *testing.T, datapath string)) {
+	lab.Require(t)
 	t.Parallel()
-	logtest.Expect(t, logtest.ServerDown) // these hosts have no server
 	for _, datapath := range datapaths {
 		t.Run(datapath, func(t *testing.T) {
 			t.Parallel()

@@ -186,8 +186,7 @@ func (s *site) awaitRedirect(to *host) {
 		}
 	}()
 	await(s.t, to.Name()+" redirects", func() (string, bool) {
-		c, err := s.dial(to)
-		require.NoError(s.t, err)
+		c := s.mustDial(to)
 		open = append(open, c)
 		return "", s.control || c.isRedirected()
 	})
@@ -196,10 +195,7 @@ func (s *site) awaitRedirect(to *host) {
 // awaitUDPRedirect begins UDP flows at a host until a peer serves one, or only one in the control. None may fail.
 func (s *site) awaitUDPRedirect(to *host) {
 	await(s.t, "a peer serves a UDP client of "+to.Name(), func() (string, bool) {
-		c, err := s.dialFrom("udp", 0, to)
-		require.NoError(s.t, err)
-		require.NoError(s.t, c.Close())
-		return "", s.control || c.isRedirected()
+		return "", s.dialOnce("udp", to).isRedirected() || s.control
 	})
 }
 
@@ -220,10 +216,45 @@ func (s *site) dialUntilServedBy(to *host, name string) (c *connection) {
 // mustDial returns a connection to a host, which is closed when the test ends, at the latest.
 func (s *site) mustDial(to *host) *connection {
 	s.t.Helper()
-	c, err := s.dial(to)
-	require.NoError(s.t, err)
+	return s.mustDialBy("tcp", to)
+}
+
+func (s *site) mustDialBy(network string, to *host) *connection {
+	s.t.Helper()
+	c, err := s.dialFrom(network, 0, to)
+	require.NoError(s.t, err, "%s to %v", network, to.frontend)
 	s.t.Cleanup(func() { c.Close() })
 	return c
+}
+
+// dialOnce makes a connection, closes it, and returns it.
+func (s *site) dialOnce(network string, to *host) *connection {
+	s.t.Helper()
+	c := s.mustDialBy(network, to)
+	require.NoError(s.t, c.Close())
+	return c
+}
+
+// holdUntilRedirected holds new connections to a host until a peer serves one, or only one in the control.
+func (s *site) holdUntilRedirected(network string, to *host) {
+	s.t.Helper()
+	await(s.t, fmt.Sprint("a peer serves ", network, " at ", to.frontend), func() (string, bool) {
+		c := s.mustDialBy(network, to)
+		require.NoError(s.t, s.hold(c))
+		return "", s.control || c.isRedirected()
+	})
+}
+
+// holdUntilServedBy holds new connections to a host until each of the named ones serves some. The control does not wait.
+func (s *site) holdUntilServedBy(to *host, names ...string) {
+	s.t.Helper()
+	await(s.t, fmt.Sprint(names, " serve clients of ", to.frontend), func() (string, bool) {
+		s.countRedirects(to, len(s.hosts), func(c *connection) error {
+			names = slices.DeleteFunc(names, func(name string) bool { return name == c.server })
+			return s.hold(c)
+		})
+		return fmt.Sprint(names, " have served none"), s.control || len(names) == 0
+	})
 }
 
 // hold is a use for dialMany: the connection stays open, and must work until the situation ends.
@@ -231,6 +262,14 @@ func (s *site) hold(c *connection) error {
 	s.held = append(s.held, c)
 	s.t.Cleanup(func() { c.Close() })
 	return c.exchange()
+}
+
+// holdAtEach holds at least n connections to each host, as dialMany makes them.
+func (s *site) holdAtEach(n int) {
+	s.t.Helper()
+	for _, h := range s.hosts {
+		s.dialMany(h, n, s.hold)
+	}
 }
 
 // closeHeld closes the held connections that need not work any longer.

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -75,9 +74,7 @@ func newCloud(t *testing.T, client, datapath string) *cloud {
 	c.provider.serve(c.fabric, "198.51.100.1:80", map[string]func(*provider) http.Handler{"hcloud": hetznerAPI, "aws": ec2API}[client])
 	c.addFirewall()
 
-	user, err := c.lab.AddHostWithPorts("user", port("internet", userAddr+"/24"))
-	require.NoError(t, err)
-	c.user = c.logIn(machine{user, t})
+	c.user = c.logIn(addMachine(t, c.lab, "user", port("internet", userAddr+"/24")))
 	c.user.mustEnter("ip route add default via 198.51.100.1")
 	return c
 }
@@ -148,10 +145,9 @@ func (c *cloud) powerOn(n int) {
 		ports = []lab.Port{port(fmt.Sprint("public", n), fmt.Sprintf("10.0.0.1%d/24", n))}
 		routes = "ip route add default via 10.0.0.1"
 	}
-	h, err := c.lab.AddHostWithPorts(fmt.Sprint("h", n), ports...)
-	require.NoError(c.t, err)
+	h := addMachine(c.t, c.lab, fmt.Sprint("h", n), ports...)
 	c.fabric.shell("ip neigh flush all") // A host that boots again has new cards.
-	c.hosts[n] = c.logIn(machine{h, c.t})
+	c.hosts[n] = c.logIn(h)
 	c.hosts[n].mustEnter(routes + " && systemctl start nginx")
 }
 
@@ -165,9 +161,8 @@ func (c *cloud) powerOff(n int) {
 func (c *cloud) checkLogs() {
 	paths, _ := filepath.Glob(filepath.Join(c.homes, "*", "router.log"))
 	for _, path := range paths {
-		log, err := os.ReadFile(path)
-		require.NoError(c.t, err)
-		if logtest.Check(c.t, string(log)); c.t.Failed() {
+		log := readFile(c.t, path)
+		if logtest.Check(c.t, log); c.t.Failed() {
 			c.t.Logf("%s:\n%s", path, log)
 		}
 	}

@@ -1,7 +1,6 @@
 package endtoend
 
 import (
-	"context"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -104,11 +103,7 @@ var factors = [][]factor{
 		{"floating-address", func(r combination) { r.routeTo("eth0") }},
 		{"uplink-by-mark", func(r combination) { r.addUplink("fwmark 7", connectionMark) }},
 		{"uplink-by-port", func(r combination) { r.addUplink("sport 80", "") }},
-		{"asymmetric-routes", func(r combination) {
-			r.addPrivateNetwork()
-			require.NoError(r.t, r.lab.AddPort(r.gateway.Host, 2, port("private", "10.0.0.254/24")))
-			r.shellOnAll("ip route add 203.0.113.0/24 via 10.0.0.254")
-		}},
+		{"asymmetric-routes", func(r combination) { routeAsymmetrically(r.site) }},
 	},
 	{{"loose", nil}, {"rp-filter", func(r combination) { r.shellOnAll("echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter") }}},
 	{
@@ -159,9 +154,7 @@ var factors = [][]factor{
 		{"container", func(r combination) { r.useContainers() }},
 		{"redirect-port", func(r combination) {
 			r.onAll(r.hosts, "nft 'table IP ports { chain in { type nat hook prerouting priority dstnat; tcp dport 80 redirect to :8080; }; }'")
-			for _, h := range r.hosts {
-				h.listen = ":8080"
-			}
+			r.listenAt(":8080")
 		}},
 	},
 }
@@ -223,9 +216,7 @@ func prepare(t *testing.T, is6 bool, chosen []factor) combination {
 
 // worksWithoutRouters reports whether h1 serves the client while no router runs.
 func (s *site) worksWithoutRouters() bool {
-	ctx, cancel := context.WithTimeout(s.t.Context(), 4*time.Second)
-	defer cancel()
-	c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(s.host(1).frontend, 80).String())
+	c, err := s.client.dialWithin(4*time.Second, s.host(1).frontend)
 	if err != nil {
 		return false
 	}

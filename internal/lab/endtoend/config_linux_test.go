@@ -14,19 +14,16 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // Hosts with the same text for their addresses and peers form a cluster.
 func TestOneFileForAllHosts(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
+	s, a, b := newPair(t)
 	s.configureAll("addr", "10.2.0.0/24")
 	s.configureAll("services", "{name: web, port: 80, addrs: eth0}")
 	s.configureAll("peers", "[10.2.0.1, 10.2.0.2]")
 	s.launchRouters()
-	a, b := s.hosts[0], s.hosts[1]
 	a.awaitPeers(1)
 	view, err := a.fetchCluster()
 	require.NoError(t, err)
@@ -151,22 +148,19 @@ func reloadsWith(result string) string { return `carom_config_reloads_total{resu
 func (s *site) dialRepeatedly() (served *atomic.Int64, stop func() error) {
 	served = new(atomic.Int64)
 	ctx, cancel := context.WithCancel(s.t.Context())
-	ended := make(chan error, 1)
-	go func() {
-		ended <- lab.InParallel(len(s.hosts), func(i int) (failed error) {
-			for ; ctx.Err() == nil; time.Sleep(time.Millisecond) { // without a pause the load would take most of the time
-				c, err := s.dial(s.hosts[i])
-				if err == nil {
-					err = c.closeByServer()
-					served.Add(1)
-				}
-				failed = cmp.Or(failed, err)
+	wait := startInParallel(len(s.hosts), func(i int) (failed error) {
+		for ; ctx.Err() == nil; time.Sleep(time.Millisecond) { // without a pause the load would take most of the time
+			c, err := s.dial(s.hosts[i])
+			if err == nil {
+				err = c.closeByServer()
+				served.Add(1)
 			}
-			return failed
-		})
-	}()
+			failed = cmp.Or(failed, err)
+		}
+		return failed
+	})
 	return served, func() error {
 		cancel()
-		return <-ended
+		return wait()
 	}
 }

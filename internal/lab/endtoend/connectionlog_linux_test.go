@@ -13,7 +13,7 @@ import (
 
 // An operator wants to know afterwards where each client was served. h3's server lacks a port, so it refuses SYNs there.
 var connectionLog = situation{
-	name: "connection-log", noNAT: true,
+	name: "connection-log", noNAT: true, needsRouters: true,
 	warns: []string{"event=quic-unlisted"}, // the lab's servers also listen for UDP
 	arrange: func(s *site) {
 		s.addClients()
@@ -36,15 +36,12 @@ var connectionLog = situation{
 
 // A client with few ports makes many connections, so that the kernel passes many SYNs by itself.
 var connectionLogAtScale = situation{
-	name: "connection-log-at-scale", noNAT: true, heavy: true,
+	name: "connection-log-at-scale", noNAT: true, heavy: true, needsRouters: true,
 	arrange: func(s *site) {
 		s.configureAll("services", "[{name: web, port: 80, log_connections: yes}]")
 		s.client.shell("echo 40000 40499 >/proc/sys/net/ipv4/ip_local_port_range")
 	},
 	play: func(s *site) {
-		if s.control {
-			return
-		}
 		h1 := s.host(1)
 		want := make(map[string]int)
 		for i := range 10_000 {
@@ -82,9 +79,6 @@ func (h *host) finishConnectionLog() (connections, reasons map[string]int) {
 }
 
 func logAllKinds(s *site) {
-	if s.control {
-		return
-	}
 	h1 := s.host(1)
 	want := make(map[string]int)
 	dial := func(client int, k kind, port uint16) *connection {

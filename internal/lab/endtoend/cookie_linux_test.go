@@ -125,8 +125,7 @@ func (s *site) sendAsRouter(m machine, from string) {
 // of probes.
 func (h *host) seesCookie(send func()) bool {
 	const packetFirstByte = 3 // a notice has another, and no cookie
-	socket, err := h.ListenPacket("udp", h.tunnelEnd().String())
-	require.NoError(h.t, err)
+	socket := h.ListenPacketForTest(h.t, "udp", h.tunnelEnd().String())
 	defer socket.Close()
 	send()
 	_ = socket.SetDeadline(time.Now().Add(2 * time.Second))

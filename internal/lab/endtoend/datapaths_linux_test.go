@@ -81,9 +81,8 @@ var datapathSituations = []situation{
 	},
 	{
 		// h2's firewall lets packets leave only by the interfaces that it knows. BPF does not pass that chain.
-		name: "firewall-blocks-tun", warns: []string{logtest.Blocked}, hosts: 2, only: userspace, manual: true,
+		name: "firewall-blocks-tun", warns: []string{logtest.Blocked}, hosts: 2, only: userspace, manual: true, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(2).shell(`nft 'table inet filter { chain output { type filter hook output priority filter; policy drop; oifname { lo, eth0 } accept; }; }'`)
 		},
 		play: blockAndAdmitTUN,
@@ -120,7 +119,7 @@ func (h *host) requireNoteOnBPF(reason string) {
 // requireOneLine requires that one line of the router's log has a text, and that it has the other words, too.
 func (h *host) requireOneLine(text string, words ...string) {
 	h.t.Helper()
-	await(h.t, h.Name()+" logs "+text, func() (string, bool) { return "", strings.Contains(h.router.Output(), text) })
+	h.awaitLog(text)
 	log := h.router.Output()
 	require.Equal(h.t, 1, strings.Count(log, text), log)
 	for line := range strings.Lines(log) {
@@ -259,22 +258,19 @@ func saveAndLoadRulesets(s *site) {
 		require.Contains(s.t, h.shell("nft list table ip filter"), "tcp dport 6379 drop")
 	}
 	s.exchangeOnAll()
-	for _, h := range s.hosts {
-		s.dialMany(h, 30, s.hold)
-	}
+	s.holdAtEach(30)
 }
 
 // switchDatapath kills h1's router, and starts one with the other datapath. The host must then be as if it had
 // never had the first. Its redirected connections end, and the log says so.
 func switchDatapath(s *site) {
-	h1, other := s.host(1), map[string]string{bpf: userspace, userspace: bpf}[s.datapath]
+	h1, other := s.host(1), otherDatapath[s.datapath]
 	before := h1.describeKernel()
 	s.startRouters()
 	holdConnections(s)
 	h1.useDatapath(other)
 	if !s.control {
-		checked, status := h1.carom("check")
-		require.Equal(s.t, 5, status, checked)
+		checked := h1.requireStatus(5, "check")
 		require.Contains(s.t, checked, "cannot move to another datapath", "a check warns while there is still time")
 	}
 	h1.stopRouter(unix.SIGKILL)
@@ -286,9 +282,7 @@ func switchDatapath(s *site) {
 		require.Equal(s.t, other == userspace, strings.Contains(h1.describeKernel(), "mirred"))
 		require.Equal(s.t, other == userspace, strings.Contains(h1.describeKernel(), "table ip carom"))
 	}
-	for _, h := range s.hosts {
-		s.dialMany(h, 30, s.hold)
-	}
+	s.holdAtEach(30)
 	s.exchangeOnAll()
 	s.closeHeld((*connection).needsCarom)
 	s.stopRouters(unix.SIGTERM)

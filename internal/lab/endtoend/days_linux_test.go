@@ -86,7 +86,7 @@ func TestOrdinaryDays(t *testing.T) {
 					}
 					useSessions(s)
 					s.configureAll("services", strings.TrimSuffix(withSessions, "]")+
-						", {name: chat, protocol: udp, port: 81, policy: rr, "+bothAddrs+"}]")
+						", {name: chat, protocol: udp, port: 81, policy: rr, "+bothFamilies+"}]")
 					for _, peer := range s.hosts[1:] {
 						peer.useDatapath(datapaths[random.IntN(len(datapaths))])
 					}

@@ -13,9 +13,9 @@ import (
 
 // In these situations a script deploys a server, and sees only exit statuses.
 var deploySituations = []situation{
-	{name: "deploy-one-service", hosts: 2, warns: []string{"the server does not respond"}, arrange: runBesideDatabase, play: deployOneService},
-	{name: "deploy-beside-unbalanced", hosts: 2, play: deployBesideUnbalanced},
-	{name: "deploy-container-beside-unbalanced", hosts: 2, arrange: (*site).useContainers, play: deployBesideUnbalanced},
+	{name: "deploy-one-service", hosts: 2, needsRouters: true, warns: []string{"the server does not respond"}, arrange: runBesideDatabase, play: deployOneService},
+	{name: "deploy-beside-unbalanced", hosts: 2, needsRouters: true, play: deployBesideUnbalanced},
+	{name: "deploy-container-beside-unbalanced", hosts: 2, needsRouters: true, arrange: (*site).useContainers, play: deployBesideUnbalanced},
 }
 
 // runBesideDatabase adds a second service, which only h2 serves as long as it can.
@@ -27,31 +27,18 @@ func runBesideDatabase(s *site) {
 }
 
 func deployOneService(s *site) {
-	if s.control {
-		return
-	}
 	h1, h2 := s.host(1), s.host(2)
 	run := func(wantStatus int, command string, flags ...string) string {
-		output, status := h1.carom(command, append(flags, "h2", "--service", "web", "--wait")...)
-		require.Equal(s.t, wantStatus, status, output)
-		return output
+		return h1.requireStatus(wantStatus, command, append(flags, "h2", "--service", "web", "--wait")...)
 	}
 	requireOnlyWebDrains := func() {
 		for _, entry := range s.hosts {
 			require.Equal(s.t, map[string]int{"h1": 8}, s.countServers(entry, 8))
-			writer, err := s.dialFrom("udp", 0, entry)
-			require.NoError(s.t, err)
-			require.NoError(s.t, writer.Close())
-			require.Equal(s.t, "h2", writer.server)
+			require.Equal(s.t, "h2", s.dialOnce("udp", entry).server)
 		}
 	}
 	// While a router joins, the first datagrams of new flows are dropped, and these clients do not repeat theirs.
-	awaitDatabase := func() {
-		await(s.t, "all hosts use the database on h2", func() (string, bool) {
-			out, status := h1.carom("status")
-			return out, status == 0 && !strings.Contains(out, "h2 gets no new connections of db")
-		})
-	}
+	awaitDatabase := func() { h1.awaitAbsence("status", "h2 gets no new connections of db") }
 	s.awaitServers(h1, "h1", "h2")
 	awaitDatabase()
 	require.NotContains(s.t, run(0, "drain"), "may be stopped")
@@ -82,14 +69,9 @@ func deployOneService(s *site) {
 
 // deployBesideUnbalanced drains a host that has a local client, and then one that uses IPv6, which the service lacks.
 func deployBesideUnbalanced(s *site) {
-	if s.control {
-		return
-	}
 	h1 := s.host(1)
 	drain := func(wantStatus int, flags ...string) string {
-		output, status := h1.carom("drain", append(flags, "--service", "web", "--wait")...)
-		require.Equal(s.t, wantStatus, status, output)
-		return output
+		return h1.requireStatus(wantStatus, "drain", append(flags, "--service", "web", "--wait")...)
 	}
 	s.awaitChoice("web")
 	local := h1.dialPeer(kind{"tcp", h1.Addr4()}, 80)

@@ -22,7 +22,7 @@ var distanceSituations = []situation{
 	},
 	{
 		// Routers that starve reply late to probes, but their kernels accept calls at once.
-		name: "late-routers", hosts: 2, play: keepLatePeerNear,
+		name: "late-routers", hosts: 2, needsRouters: true, play: keepLatePeerNear,
 		arrange: func(s *site) {
 			s.rentMachines(allApart(30 * time.Millisecond))
 			for _, end := range []string{"sport", "dport"} {
@@ -31,10 +31,9 @@ var distanceSituations = []situation{
 		},
 	},
 	{
-		name: "sites-room", hosts: 2, play: stayWhileThereIsRoom,
+		name: "sites-room", hosts: 2, play: stayWhileThereIsRoom, services: webAndGame,
 		arrange: func(s *site) {
 			s.rentMachines(allApart(30 * time.Millisecond))
-			s.configureAll("services", webAndGame)
 		},
 	},
 	{
@@ -56,10 +55,8 @@ var distanceSituations = []situation{
 
 // keepLatePeerNear requires that h1 knows the true round trip from the start.
 func keepLatePeerNear(s *site) {
-	if !s.control {
-		status, _ := s.host(1).carom("status")
-		require.Regexp(s.t, ` [0-3]\.\d ms to h2`, status)
-	}
+	status, _ := s.host(1).carom("status")
+	require.Regexp(s.t, ` [0-3]\.\d ms to h2`, status)
 }
 
 // stayWhileThereIsRoom opens many connections and UDP flows at h1. None waits, so none is worth a detour until h1 drains.
@@ -69,8 +66,7 @@ func stayWhileThereIsRoom(s *site) {
 	s.awaitChoice("game")
 	listServers := func(n int) (servers []string) {
 		for _, network := range slices.Repeat([]string{"tcp", "udp"}, n) {
-			c, err := s.dialFrom(network, 0, h1)
-			require.NoError(s.t, err)
+			c := s.mustDialBy(network, h1)
 			require.NoError(s.t, s.hold(c))
 			servers = append(servers, c.server)
 		}

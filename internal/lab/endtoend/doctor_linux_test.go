@@ -59,9 +59,7 @@ func TestDoctor(t *testing.T) {
 
 // Behind a firewall, the first advice names all ports. A closed tunnel port alone is a note, since L2 works.
 func TestDoctorBehindFirewall(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a := s.hosts[0]
+	s, a, _ := newPair(t)
 	tunnel := lab.Loss{UDPPort: 6080}
 	require.NoError(t, s.lab.SetLosses(tunnel, lab.Loss{UDPPort: 6082}, lab.Loss{TCPPort: 6080}))
 	s.launchRouters()
@@ -85,18 +83,15 @@ func TestDoctorBehindFirewall(t *testing.T) {
 // A host replies from no address of its default gateway, so that host's paths fail although the network is sound.
 func TestDoctorNamesPeerThatIsGateway(t *testing.T) {
 	logtest.Expect(t, "path-broken", "cannot serve connections")
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	s.hosts[1].shell("ip route replace default via 10.2.0.1")
+	s, a, b := newPair(t)
+	b.shell("ip route replace default via 10.2.0.1")
 	s.launchRouters()
-	s.hosts[0].awaitFinding("paths", "bad", "10.2.0.1 is the peer's default gateway")
+	a.awaitFinding("paths", "bad", "10.2.0.1 is the peer's default gateway")
 }
 
 // A rule that overwrites priorities keeps a host from redirecting, and its port is open all the same.
 func TestDoctorNamesRuleThatSetsPriority(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a := s.hosts[0]
+	s, a, _ := newPair(t)
 	const rules = "nft 'table inet shaper { chain class { tcp dport 80 %s meta priority set 1:10 ; }; " +
 		"chain arriving { type filter hook prerouting priority mangle; jump class; }; }'"
 	a.shell(fmt.Sprintf(rules, ""))
@@ -170,9 +165,7 @@ func (h *host) awaitFinding(what, level, text string) (list []doctor.Finding) {
 
 // If reports are not sent, or do not arrive, no port is blamed.
 func TestDoctorOfUnlistedHosts(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	a.startRouter()
 	a.awaitFinding("other hosts", "note", "list all hosts in peers")
 	a.stopRouter(unix.SIGTERM)
@@ -193,9 +186,7 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 // The doctor names each setting that differs, and does not blame the network for what follows.
 func TestDoctorComparesSettings(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	a.config["services"] = "[{name: web, port: 80}, {name: mail, weight: 0, port: [25, 26], direct: [10.0.0.1, 10.0.0.2]}, {name: ftp, weight: 0, port: 21}]"
 	b.config["services"] = "[{name: web, weight: 0, port: 8080, persistence: 5m}, {name: mail, weight: 0, port: [26, 25], direct: [10.0.0.2/32, 10.0.0.1]}, " +
 		"{name: files, weight: 0, port: 21}]"
@@ -219,9 +210,7 @@ func TestDoctorComparesSettings(t *testing.T) {
 
 // A host reports a private address, but is listed by a public one. Listing the private one would not help.
 func TestDoctorNamesNAT(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	require.NoError(t, b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), s.client.Addr4()))
 	a.config["peers"] = "198.51.100.2"
 	b.config["peers"] = "[10.2.0.1, 198.51.100.2]"
@@ -233,9 +222,7 @@ func TestDoctorNamesNAT(t *testing.T) {
 // An address that one host has at a time is no fault of either.
 func TestDoctorBesideVRRP(t *testing.T) {
 	logtest.Expect(t, "address-gone")
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	a.shell("ip addr add 10.2.0.50/32 dev eth0")
 	s.configureAll("services", `[{name: web, port: 80, addrs: [10.2.0.@, "fd02::@", 10.2.0.50]}]`)
 	s.configureAll("interfaces", "eth0")
@@ -277,9 +264,7 @@ func TestDoctorOfClones(t *testing.T) {
 
 // If only a host's router is gone, all say so, and that the host still serves its clients.
 func TestNoRouterThere(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	b.config["pin"] = `""` // so that nothing stays in the kernel
 	s.launchRouters()
 	a.awaitPeers(1)

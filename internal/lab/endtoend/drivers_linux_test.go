@@ -34,8 +34,7 @@ func TestRealDriver(t *testing.T) {
 	s := newSite(t, 2, bpf)
 	h1, h2 := s.host(1), s.host(2)
 	s.configureAll("takeover", "no") // or each router would take the other's address between two runs
-	s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}, `+
-		`{name: game, protocol: udp, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
+	s.configureAll("services", webAndGameOnBoth)
 	h2.startServer(h2.Name(), h2.listen)
 	g := s.bootGuest(h1)
 
@@ -110,9 +109,7 @@ func (s *site) transferByUDP(to *host) {
 func (s *site) dialRedirected(network string, to *host) (c *connection) {
 	await(s.t, to.Name()+" redirects "+network, func() (string, bool) {
 		for range len(s.hosts) { // they take turns
-			var err error
-			c, err = s.dialFrom(network, 0, to)
-			require.NoError(s.t, err, "%s to %v", network, to.frontend)
+			c = s.mustDialBy(network, to)
 			if s.control || c.isRedirected() {
 				return "", true
 			}
@@ -188,11 +185,8 @@ func (g *guest) run(script string) (string, error) {
 }
 
 // countFrames returns one of the hypervisor's counters.
-func (g *guest) countFrames(counter string) (n int) {
-	_, figures, _ := strings.Cut(g.host.shell("nft list counter netdev frames "+counter), "packets")
-	_, err := fmt.Sscan(figures, &n)
-	require.NoError(g.t, err)
-	return n
+func (g *guest) countFrames(counter string) int {
+	return g.host.readCounter("counter netdev frames " + counter)
 }
 
 const guestIsReady = "the guest is ready"

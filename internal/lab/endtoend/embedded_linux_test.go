@@ -1,13 +1,14 @@
 package endtoend
 
 import (
+	"fmt"
 	"log/slog"
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
@@ -33,11 +34,11 @@ func (h *host) embed(datapath node.Datapath) (n *node.Node) {
 // awaitOutput repeats a command in the host until its output matches, whether it fails or not.
 func (h *host) awaitOutput(command, pattern string) {
 	h.t.Helper()
-	require.EventuallyWithT(h.t, func(c *assert.CollectT) {
-		words := strings.Fields(command)
+	words := strings.Fields(command)
+	await(h.t, fmt.Sprintf("carom %s on %s matches %s", command, h.Name(), pattern), func() (string, bool) {
 		out, _ := h.carom(words[0], words[1:]...)
-		require.Regexp(c, pattern, out)
-	}, waitLimit, pollInterval, "carom %s on %s", command, h.Name())
+		return out, regexp.MustCompile(pattern).MatchString(out)
+	})
 }
 
 // requireNoLeak requires that all goroutines that start from now on end with the test. The test must not be a parallel one.
@@ -51,9 +52,7 @@ func TestEmbeddedRouter(t *testing.T) {
 	requireNoLeak(t)
 	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
 		t.Run(string(datapath), func(t *testing.T) {
-			t.Parallel()
-			s := newLAN(t, "a", "b")
-			a, b := s.hosts[0], s.hosts[1]
+			s, a, b := newPair(t)
 			s.useDefaultTables()
 			delete(b.config, "socket")
 			b.awaitOutput("status", "no router listens")

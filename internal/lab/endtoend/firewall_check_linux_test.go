@@ -55,8 +55,7 @@ var firewallCheckSituations = []situation{
 	},
 	{
 		// The firewall comes while the routers run, and is loaded anew.
-		name: "entry-firewall-comes-later", hosts: 2, noNAT: true, only: bpf,
-		arrange: func(s *site) { s.configureAll("services", webAndGameOnBoth) },
+		name: "entry-firewall-comes-later", hosts: 2, noNAT: true, only: bpf, services: webAndGameOnBoth,
 		play: func(s *site) {
 			h1 := s.host(1)
 			s.dialMany(h1, 8, s.hold)
@@ -70,7 +69,7 @@ var firewallCheckSituations = []situation{
 	},
 	{
 		// h1's firewall has never opened the port, and h1 has no server.
-		name: "entry-port-closed", hosts: 2, noNAT: true,
+		name: "entry-port-closed", hosts: 2, noNAT: true, needsRouters: true,
 		warns: []string{"server-unhealthy"},
 		arrange: func(s *site) {
 			s.host(1).listen = ""
@@ -78,9 +77,6 @@ var firewallCheckSituations = []situation{
 		},
 		manual: true,
 		play: func(s *site) {
-			if s.control {
-				return
-			}
 			s.launchRouters()
 			await(s.t, "the doctor names the firewall", func() (string, bool) {
 				s.client.requireUnreachable("198.51.100.1:80")
@@ -97,9 +93,8 @@ const webAndGameOnBoth = `[{name: web, port: 80, policy: rr, addrs: [198.51.100.
 // firewallCheckSituation plays admitOnlyAtTheEntry, and then more, which may be nil.
 func firewallCheckSituation(name string, ban, more func(*site)) situation {
 	return situation{
-		name: name, hosts: 2, noNAT: true,
+		name: name, hosts: 2, noNAT: true, services: webAndGameOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webAndGameOnBoth)
 			ban(s)
 		},
 		play: func(s *site) {

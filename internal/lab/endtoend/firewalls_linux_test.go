@@ -53,9 +53,8 @@ var firewallSituations = []situation{
 	{name: "peer-rejects-udp-ipv6", warns: []string{"server-ejected"}, hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: ejectClosedPeer},
 	{
 		// h1 lets no packet leave that has another's address. In user space, those for its own servers pass that rule.
-		name: "egress-filter", warns: []string{logtest.Blocked}, hosts: 2, manual: true,
+		name: "egress-filter", warns: []string{logtest.Blocked}, hosts: 2, manual: true, services: webOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
 			s.host(1).shell(s.host(1).fillIn(guardEgress))
 		},
 		play: func(s *site) {
@@ -75,9 +74,8 @@ var firewallSituations = []situation{
 	},
 	{
 		// Each address may open only a few connections, as with "ufw limit". A limit of 1 shows any probe.
-		name: "probes-trip-limit", hosts: 2,
+		name: "probes-trip-limit", hosts: 2, services: webOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
 			s.filterFamily("inet", "accept", "ip saddr 198.51.100.1 tcp dport 80 ct state new limit rate over 1/hour burst 1 packets reject",
 				"ip6 saddr 2001:db8:1::/64 iifname eth0 tcp dport 80 ct state new limit rate over 1/hour burst 1 packets reject")
 			s.host(2).config["services"] = strings.Replace(s.host(2).config["services"], "policy: rr", "policy: stay", 1)
@@ -85,8 +83,7 @@ var firewallSituations = []situation{
 		play: func(s *site) {
 			s.awaitRedirect(s.host(1))
 			for _, a := range []netip.Addr{s.host(2).Addr4(), s.host(2).Addr6()} {
-				c, err := s.host(1).DialContext(s.t.Context(), "tcp", netip.AddrPortFrom(a, 80).String())
-				require.NoError(s.t, err, "h1 logs in at h2")
+				c := s.host(1).DialForTest(s.t, "tcp", netip.AddrPortFrom(a, 80).String()) // h1 logs in at h2
 				require.NoError(s.t, c.Close())
 			}
 		},
@@ -111,12 +108,8 @@ var firewallSituations = []situation{
 	},
 	{
 		// Replies leave by another interface than the one by which requests arrive.
-		name: "asymmetric-routes",
-		arrange: func(s *site) {
-			s.addPrivateNetwork()
-			require.NoError(s.t, s.lab.AddPort(s.gateway.Host, 2, port("private", "10.0.0.254/24")))
-			s.shellOnAll("ip route add 203.0.113.0/24 via 10.0.0.254")
-		},
+		name:    "asymmetric-routes",
+		arrange: routeAsymmetrically,
 	},
 	{
 		// A neighbour on the public network sends packets for h1's private address to h2, whose firewall
@@ -156,9 +149,8 @@ var firewallSituations = []situation{
 	{
 		// The rules name the hosts' network. Neither a banned client nor a neighbour that sends packets for
 		// h1's address to h2 gets round them, or reaches what is no service.
-		name: "shadow-passes-firewall", noNAT: true,
+		name: "shadow-passes-firewall", noNAT: true, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.filterInput("accept", "ip daddr 198.51.100.0/24 tcp dport 6379 drop", "ip saddr 203.0.113.10 ip daddr 198.51.100.0/24 drop")
 			for _, address := range []string{":6379", "127.0.0.1:6380", "198.51.100.2:6381"} {
 				s.host(2).occupy("tcp", address)
@@ -262,6 +254,13 @@ func joinByPrivateNetwork(s *site) {
 	s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [198.51.100.@]}]")
 }
 
+// routeAsymmetrically sends the replies to IPv4 clients through a private network.
+func routeAsymmetrically(s *site) {
+	s.addPrivateNetwork()
+	require.NoError(s.t, s.lab.AddPort(s.gateway.Host, 2, port("private", "10.0.0.254/24")))
+	s.shellOnAll("ip route add 203.0.113.0/24 via 10.0.0.254")
+}
+
 // trustPrivateNetwork admits everything by the interfaces that do not face clients, and one client by eth0.
 func trustPrivateNetwork(s *site) {
 	joinByPrivateNetwork(s)
@@ -291,8 +290,7 @@ func admitOnlyTheClient(s *site) {
 	peer.shell("nft 'table ip watch { chain input { type filter hook input priority filter - 1; ip saddr 203.0.113.10 counter; }; }'")
 	await(s.t, "the stranger has met the firewall of a peer", func() (string, bool) {
 		s.nat.requireUnreachable(netip.AddrPortFrom(s.host(1).frontend, 80).String())
-		counter := peer.shell("nft list table ip watch")
-		return counter, s.control || !strings.Contains(counter, "packets 0 ")
+		return "", s.control || peer.readCounter("table ip watch") > 0
 	})
 }
 

@@ -14,9 +14,7 @@ import (
 // With transport: gossip, the routers find each other.
 func TestGossip(t *testing.T) {
 	logtest.Expect(t, "configuration not changed")
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a, b := s.hosts[0], s.hosts[1]
+	s, a, b := newPair(t)
 	before := a.describeLinksAndRules()
 	s.configureAll("transport", "gossip")
 	s.configureAll("peers", "10.2.0.1")

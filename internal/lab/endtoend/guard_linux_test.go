@@ -15,14 +15,12 @@ import (
 // After a reboot, a host with a guard does not reset unknown connections. Once its router runs, and no peer has
 // them, it does.
 func TestGuard(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a := s.hosts[0]
+	s, a, _ := newPair(t)
 	a.config["pin"] = `""`
 	before := s.mustDial(a)
 
 	// The host is switched off and on again, and has no addresses yet.
-	mac := a.linkAddr()
+	mac := a.MAC(t)
 	require.NoError(t, s.lab.PowerOff(a.Host))
 	var err error
 	a.Host, err = s.lab.AddHostWithPorts("a", lab.Port{MAC: mac})
@@ -54,9 +52,7 @@ func TestGuard(t *testing.T) {
 // The command's first router has no guard, and that is not noted. A router that has lost its connections, as at a boot, is.
 func TestDoctorNotesMissingGuard(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a := s.hosts[0]
+	s, a, _ := newPair(t)
 	a.config["pin"] = `""`
 	a.config["weight"] = "0"
 	s.launchRouters()

@@ -33,9 +33,7 @@ var handshakeSituations = []situation{
 			s.configureAll("path", "tunnel-and-back")
 		},
 		play: func(s *site) {
-			if !s.control {
-				s.host(1).awaitLine("status", "Paths between hosts: 4 by tunnel-and-back.")
-			}
+			s.awaitLine(s.host(1), "status", "Paths between hosts: 4 by tunnel-and-back.")
 			s.dialMany(s.host(1), 12, s.hold)
 		},
 	},
@@ -71,9 +69,7 @@ var handshakeSituations = []situation{
 			s.host(1).config["weight"] = "0"
 		},
 		play: func(s *site) {
-			await(s.t, "a redirected connection is held", func() (string, bool) {
-				return "", s.countRedirects(s.host(1), 1, s.hold) > 0 || s.control
-			})
+			s.holdUntilRedirected("tcp", s.host(1))
 			s.stopRouters(unix.SIGKILL)
 			s.startRouters()
 		},
@@ -81,9 +77,8 @@ var handshakeSituations = []situation{
 	{name: "peer-drops-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
 	{name: "peer-rejects-clients", warns: []string{logtest.Redispatches}, hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
 	{
-		name: "banned-by-resets", warns: []string{logtest.Redispatches},
-		arrange: func(s *site) { s.configureAll("services", webOnBoth) },
-		play:    banOnOneHostAfterAnother,
+		name: "banned-by-resets", needsRouters: true, warns: []string{logtest.Redispatches}, services: webOnBoth,
+		play: banOnOneHostAfterAnother,
 	},
 	{
 		name: "half-open-at-peer", warns: []string{logtest.Redispatches}, hosts: 2,
@@ -101,18 +96,14 @@ var handshakeSituations = []situation{
 		arrange: redirectAll, play: acceptLate,
 	},
 	{
-		name: "server-restart", warns: []string{logtest.Redispatches},
-		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
-			s.omitServers()
-		},
-		manual: true, play: stopServers,
+		name: "server-restart", warns: []string{logtest.Redispatches}, services: webOnBoth,
+		arrange: (*site).omitServers,
+		manual:  true, play: stopServers,
 	},
 	{
 		// A proxy reuses a few source ports, while the host that has served them is drained.
-		name: "port-reuse-pins", hosts: 2,
+		name: "port-reuse-pins", hosts: 2, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(1).config["weight"] = "1"
 		},
 		play: reusePortsDuringDrain,
@@ -120,9 +111,8 @@ var handshakeSituations = []situation{
 	{
 		// Every tenth SYN or SYN-ACK is lost between the client's NAT and the gateway. Random losses would now and then
 		// take all SYNs that one client sends before it gives up.
-		name: "lossy-nat", warns: []string{logtest.Redispatches},
+		name: "lossy-nat", warns: []string{logtest.Redispatches}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.gateway.shell("nft 'table inet loss { chain forward { type filter hook forward priority filter; tcp flags syn numgen inc mod 10 0 drop; }; }'")
 		},
 		play: func(s *site) {
@@ -154,12 +144,7 @@ func filterAtGateway(family, addr string) func(*site) {
 
 func (s *site) dropAtGateway(family, addr string) {
 	s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
-		family, addr, s.host(1).linkAddr()))
-}
-
-func (h *host) linkAddr() net.HardwareAddr {
-	link := h.Link(h.t, "eth0") // ip would complain about namespaces that other tests are making
-	return link.Attrs().HardwareAddr
+		family, addr, s.host(1).MAC(s.t)))
 }
 
 func redirectAll(s *site) {
@@ -231,7 +216,7 @@ func acceptLate(s *site) {
 		}()
 	}
 	await(s.t, "h1 leaves h2", func() (string, bool) { return "", h1.readMetric("carom_connections_redispatched_total") > 0 })
-	dropSYNACKs(fmt.Sprint("ether saddr != ", h2.linkAddr()))
+	dropSYNACKs(fmt.Sprint("ether saddr != ", h2.MAC(s.t)))
 	require.NoError(s.t, <-results)
 	s.gateway.shell("nft delete table inet late")
 	require.NoError(s.t, s.lab.SetLosses())
@@ -279,9 +264,7 @@ func learnToRelay(is6 bool) func(*site) {
 			h1.frontend = h1.Addr6()
 		}
 		s.dialUntilLogged("mode-changed")
-		if !s.control {
-			h1.awaitLine("doctor", "h1", "h2", "source filter")
-		}
+		s.awaitLine(h1, "doctor", "h1", "h2", "source filter")
 		s.dialMany(h1, 30, s.hold)
 	}
 }
@@ -308,9 +291,6 @@ func ejectAndReinstate(s *site) {
 // banOnOneHostAfterAnother makes the hosts' firewalls reset the client's IPv6 address. The client is served until
 // the host that it dials bans it. Its attempts get no host ejected.
 func banOnOneHostAfterAnother(s *site) {
-	if s.control {
-		return
-	}
 	h1 := s.host(1)
 	ban := func(h *host) {
 		h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
@@ -322,8 +302,7 @@ func banOnOneHostAfterAnother(s *site) {
 		ban(h)
 		await(s.t, "the client meets the ban at "+h.Name(), func() (string, bool) {
 			s.dialAtOnce(h1, 6)
-			rules := h.shell("nft list table inet ban")
-			return rules, !strings.Contains(rules, "packets 0 ")
+			return "", h.readCounter("table inet ban") > 0
 		})
 	}
 

@@ -38,23 +38,31 @@ var healthSituations = []situation{
 			}
 		},
 	},
-	{name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, eligibility.NoReplies)},
+	{
+		name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, services: webRoundRobin,
+		arrange: (*site).omitServers, play: ejectServer(closeAtOnce, eligibility.NoReplies),
+	},
 	{
 		name: "server-fails-fast-ipv6", warns: []string{"server-ejected"}, hosts: 2, manual: true,
 		arrange: func(s *site) {
-			failAtSecondHost(s)
+			s.omitServers()
 			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: ["2001:db8:1::@"]}]`)
 			dialByIPv6(s)
 		},
 		play: ejectServer(closeAtOnce, eligibility.NoReplies),
 	},
-	{name: "server-says-503", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, eligibility.TooQuick)},
-	{name: "server-hangs", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, eligibility.NoReplies)},
+	{
+		name: "server-says-503", warns: []string{"server-ejected"}, hosts: 2, manual: true, services: webRoundRobin,
+		arrange: (*site).omitServers, play: ejectServer(send503, eligibility.TooQuick),
+	},
+	{
+		name: "server-hangs", warns: []string{"server-ejected"}, hosts: 2, manual: true, services: webRoundRobin,
+		arrange: (*site).omitServers, play: ejectServer(hang, eligibility.NoReplies),
+	},
 	{
 		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
-		name: "redirect-port", warns: []string{logtest.ServerDown},
+		name: "redirect-port", warns: []string{logtest.ServerDown}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.PublishedPort{Network: "tcp", Port: 8080, To: 8080})
 			require.NoError(s.t, err)
 			s.host(3).backend = machine{container, s.t}
@@ -97,10 +105,7 @@ func (s *site) awaitServers(to *host, names ...string) {
 	await(s.t, want+" serve the clients of "+to.Name(), func() (string, bool) {
 		served := map[string]bool{}
 		for range 12 {
-			c, err := s.dial(to)
-			require.NoError(s.t, err)
-			require.NoError(s.t, c.Close())
-			served[c.server] = true
+			served[s.dialOnce("tcp", to).server] = true
 		}
 		got := strings.Join(slices.Sorted(maps.Keys(served)), " ")
 		return got, got == want
@@ -150,12 +155,6 @@ func serveOnlyPrimary(s *site) {
 		require.NoError(s.t, errors.Join(own.readGreeting(""), c.Close()))
 		require.Equal(s.t, "h2", own.server, "the primary itself must not reach a replica")
 	}
-}
-
-// failAtSecondHost leaves it to the play to start the servers.
-func failAtSecondHost(s *site) {
-	s.configureAll("services", webRoundRobin)
-	s.omitServers()
 }
 
 // The ways in which a server fails that accepts connections.
@@ -241,25 +240,17 @@ func (s *site) countServersWithin(patience time.Duration, to *host, n int) map[s
 		names[i] = s.dialForName(to, patience)
 		return nil
 	})
-	counts := make(map[string]int)
-	for _, name := range names {
-		counts[name]++
-	}
-	return counts
+	return countEach(names)
 }
 
 // serveWith serves port 80 until the test ends. Each connection is closed when the function returns.
 func (h *host) serveWith(serve func(net.Conn)) {
-	ln, err := h.Listen("tcp", ":80")
-	require.NoError(h.t, err)
-	lab.ServeForTest(h.t.Context(), h.t, ln, serve)
+	lab.ServeForTest(h.t.Context(), h.t, h.ListenForTest(h.t, "tcp", ":80"), serve)
 }
 
 // dialForName dials a host, and returns the name of the server, or "" if none greets in time.
 func (s *site) dialForName(to *host, within time.Duration) string {
-	ctx, cancel := context.WithTimeout(s.t.Context(), within)
-	defer cancel()
-	c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(to.frontend, 80).String())
+	c, err := s.client.dialWithin(within, to.frontend)
 	if err != nil {
 		return ""
 	}

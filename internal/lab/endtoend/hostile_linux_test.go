@@ -1,7 +1,6 @@
 package endtoend
 
 import (
-	"context"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -9,6 +8,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -66,10 +66,8 @@ var hostileSituations = []situation{
 	},
 	{
 		name: "forged-syns-move-no-client", noNAT: true, warns: []string{"quic-unlisted"}, play: forgeForBoundClients,
-		arrange: func(s *site) {
-			s.addClients()
-			s.configureAll("services", "[{name: web, port: 80, policy: rr, persistence: 5m, "+bothFamilies+"}]")
-		},
+		services: "[{name: web, port: 80, policy: rr, persistence: 5m, " + bothFamilies + "}]",
+		arrange:  (*site).addClients,
 	},
 	{
 		name: "stray-fragments", noNAT: true, play: sendStrayFragments,
@@ -104,9 +102,7 @@ func balanceBothFamilies(s *site) {
 // proxyAnswersIPv6 reports whether h1's SYN proxy replies to the gateway's SYN over IPv6. Call it before routers and
 // servers run.
 func (s *site) proxyAnswersIPv6(within time.Duration) bool {
-	ctx, cancel := context.WithTimeout(s.t.Context(), within)
-	defer cancel()
-	c, err := s.gateway.DialContext(ctx, "tcp", netip.AddrPortFrom(s.host(1).Addr6(), 80).String())
+	c, err := s.gateway.dialWithin(within, s.host(1).Addr6())
 	if err == nil {
 		c.Close()
 	}
@@ -120,10 +116,7 @@ func (s *site) holdInBothFamilies() {
 		s.dialMany(h1, 9, s.hold)
 	}
 	if !s.control {
-		await(s.t, "the connections are confirmed", func() (string, bool) {
-			out, status := h1.carom("flows")
-			return out, status == 0 && !strings.Contains(out, "unconfirmed")
-		})
+		h1.awaitAbsence("flows", "unconfirmed")
 	}
 }
 
@@ -242,13 +235,16 @@ func (s *site) forgeNewClients() {
 // watchDirectReplies returns a function that counts the SYN-ACKs which have reached the gateway since, but not from h1.
 func (s *site) watchDirectReplies() (count func() int) {
 	s.gateway.shell(fmt.Sprintf(`nft 'table inet direct { chain in { type filter hook prerouting priority filter
-		ether saddr != %v tcp sport 80 tcp flags syn counter; }; }'`, s.host(1).linkAddr()))
-	return func() (packets int) {
-		_, counter, _ := strings.Cut(s.gateway.shell("nft list table inet direct"), "packets ")
-		_, err := fmt.Sscan(counter, &packets)
-		require.NoError(s.t, err)
-		return packets
-	}
+		ether saddr != %v tcp sport 80 tcp flags syn counter; }; }'`, s.host(1).MAC(s.t)))
+	return func() int { return s.gateway.readCounter("table inet direct") }
+}
+
+// readCounter returns the packets of the first counter in an object of nftables, such as "table inet filter".
+func (m machine) readCounter(object string) int {
+	m.t.Helper()
+	packets, err := strconv.Atoi(mustMatch(m.t, `packets (\d+)`, m.shell("nft list "+object))[1])
+	require.NoError(m.t, err)
+	return packets
 }
 
 // forgeForBoundClients binds real clients, which needs no relay, and then tries that with forged ones. It also forges
@@ -280,7 +276,7 @@ func forgeForBoundClients(s *site) {
 	countDirectReplies := s.watchDirectReplies()
 	want := findServers(h1)
 	if !s.control {
-		redirected := len(want) - countWords(strings.Join(want, " "))["h1"]
+		redirected := len(want) - countEach(want)["h1"]
 		repeated := h1.readMetric("carom_connections_relayed_total") // on a busy machine
 		require.GreaterOrEqual(s.t, countDirectReplies(), redirected-repeated, "a new client's first connection is relayed")
 		require.Less(s.t, repeated, redirected/2)
@@ -319,8 +315,7 @@ func sendStrayFragments(s *site) {
 	}
 	stranger := map[bool]netip.AddrPort{false: netip.MustParseAddrPort("203.0.113.66:9"), true: netip.MustParseAddrPort("[2001:db8:2::66]:9")}
 	ask := func(to netip.AddrPort, isReversed bool) (server string) {
-		c, err := s.client.DialContext(s.t.Context(), "udp", to.String())
-		require.NoError(s.t, err)
+		c := s.client.DialForTest(s.t, "udp", to.String())
 		defer c.Close()
 		own := fragment(netip.MustParseAddrPort(c.LocalAddr().String()), to)
 		if isReversed {
@@ -369,9 +364,7 @@ func trustPrivateInterface(frontendOn string) func(*site) {
 				ip -6 route del default; ip route add 2001:db8:3::/64 via 2001:db8:1::254`)
 			s.gateway.shell("for n in 1 2; do ip route add 192.0.2.$n via 198.51.100.$n; ip route add 2001:db8:9::$n via 2001:db8:1::$n; done")
 			s.configureAll("interfaces", "[eth1, eth0]")
-			for _, h := range s.hosts {
-				h.listen = h.fillIn("192.0.2.@:80")
-			}
+			s.listenAt("192.0.2.@:80")
 		}
 		s.configureAll("services", "[{name: db, port: 5432, addrs: [10.0.0.@]}, {name: game, protocol: udp, port: 80, policy: rr, "+public+"}]")
 		s.shellOnAll("echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter")
@@ -383,9 +376,7 @@ func trustPrivateInterface(frontendOn string) func(*site) {
 // fragments for the service than any table of recent packets holds. The port must stay closed.
 func sneakFragments(s *site) {
 	h1 := s.host(1)
-	closed, err := h1.ListenPacket("udp", ":22")
-	require.NoError(s.t, err)
-	defer closed.Close()
+	closed := h1.ListenPacketForTest(s.t, "udp", ":22")
 	frontends := h1.Addrs()
 	if h1.config["interfaces"] != "" {
 		frontends = []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8:9::1")}
@@ -393,10 +384,7 @@ func sneakFragments(s *site) {
 	s.launchRouters()
 	h1.frontend = frontends[0]
 	await(s.t, "the service's datagrams pass the router", func() (string, bool) {
-		c, err := s.dialFrom("udp", 0, h1)
-		require.NoError(s.t, err)
-		require.NoError(s.t, c.Close())
-		if s.control || c.isRedirected() {
+		if s.dialOnce("udp", h1).isRedirected() || s.control {
 			return "", true
 		}
 		flows, _ := h1.carom("flows")
@@ -442,17 +430,11 @@ func tryFifthHost(s *site) {
 		return out, peersUp == 4 && !strings.Contains(out, redirectsNone) && strings.Contains(out, "h1 gets no new connections")
 	})
 	s.awaitNoNewHost()
-	var c *connection
-	dialled := make(chan error, 1)
-	go func() {
-		var err error
-		c, err = s.dial(h1)
-		dialled <- err
-	}()
+	b := s.newBurst()
+	b.dial(h1, h1.frontend, 1)
 	await(s.t, "all peers have had the SYN", func() (string, bool) {
 		return "", !slices.ContainsFunc(s.hosts[1:], func(h *host) bool { return strings.Contains(h.shell("nft list table ip ban"), "packets 0 ") })
 	})
 	h1.startServer(h1.Name(), ":80")
-	require.NoError(s.t, <-dialled)
-	require.NoError(s.t, s.hold(c))
+	require.NoError(s.t, s.hold(b.take(1)[0]))
 }

@@ -1,7 +1,6 @@
 package endtoend
 
 import (
-	"context"
 	"net/netip"
 	"strings"
 	"sync"
@@ -35,9 +34,8 @@ var hostSituations = []situation{
 	},
 	{
 		// The gateway drops direct replies, and a filter on h1 drops the relayed ones, which it knows by their TTL.
-		name: "replies-filtered", warns: []string{logtest.Redispatches},
+		name: "replies-filtered", warns: []string{logtest.Redispatches}, services: webOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
 			s.host(1).shell(`tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress pref 200 protocol ip u32 \
 				match ip dst 203.0.113.10 match u8 63 0xff at 8 action mirred egress redirect dev lo`)
 			s.dropAtGateway("ip", "198.51.100.1")
@@ -49,9 +47,8 @@ var hostSituations = []situation{
 	{
 		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client retransmits
 		// its SYN.
-		name: "replies-lost-ipv6", warns: []string{logtest.Redispatches},
+		name: "replies-lost-ipv6", warns: []string{logtest.Redispatches}, services: webOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
 			s.host(1).frontend = s.host(1).Addr6()
 			require.NoError(s.t, s.host(1).SetSysctl("net.ipv6.conf.eth0.hop_limit", "128"))
 			s.gateway.shell("nft 'table ip6 lose { chain forward { type filter hook forward priority 0; tcp sport 80 ip6 hoplimit < 100 drop; }; }'")
@@ -64,9 +61,8 @@ var hostSituations = []situation{
 	{name: "port-uplink", hosts: 2, arrange: routeByPolicy("ipproto tcp sport 80", "", "tunnel-and-back"), play: dialFromFarAndNear},
 	{
 		// A guest on h2's bridge dials h1. Its frames pass h2, which must serve none.
-		name: "bridge-guest",
+		name: "bridge-guest", services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(2).config["weight"] = "0"
 			s.client = s.addGuest(s.host(2))
 		},
@@ -85,9 +81,7 @@ var hostSituations = []situation{
 		play: func(s *site) {
 			signalRouters := func(signal unix.Signal) {
 				for _, h := range s.hosts {
-					if !s.control {
-						require.NoError(s.t, h.router.Signal(signal))
-					}
+					h.signalRouter(signal)
 				}
 			}
 			holdConnections(s)
@@ -100,16 +94,13 @@ var hostSituations = []situation{
 	},
 	{
 		// A traffic shaper clears h2's interface, and then adds an ingress qdisc.
-		name: "ingress-shaper", warns: []string{logtest.Outage}, hosts: 2, only: userspace,
+		name: "ingress-shaper", warns: []string{logtest.Outage}, hosts: 2, only: userspace, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(2).shell("tc qdisc add dev eth0 root htb")
 		},
 		play: func(s *site) {
 			h1, h2 := s.host(1), s.host(2)
-			if !s.control {
-				h1.awaitLine("doctor", "h2", "no ingress qdisc can be added")
-			}
+			s.awaitLine(h1, "doctor", "h2", "no ingress qdisc can be added")
 			holdConnections(s)
 			h2.shell("tc qdisc del dev eth0 clsact || true; sleep .5; tc qdisc add dev eth0 ingress")
 			if !s.control {
@@ -125,9 +116,8 @@ var hostSituations = []situation{
 	},
 	{
 		// The firewall of h1's bridge must see both directions of its guest's connections. Other clients keep their path.
-		name: "host-bridge", hosts: 2,
+		name: "host-bridge", hosts: 2, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.client = s.addGuest(s.host(1))
 			s.host(1).shell("nft 'table inet filter { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'")
 		},
@@ -163,8 +153,8 @@ var hostSituations = []situation{
 	{
 		// h2 tracks no new connection, as with a full table. A rule stands in, since all namespaces share the table's limit.
 		name: "conntrack-full", warns: []string{logtest.Outage, logtest.Redispatches, logtest.Blocked, logtest.ServerDown, "operation not permitted"},
+		services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept")
 		},
 		play: func(s *site) {
@@ -175,9 +165,7 @@ var hostSituations = []situation{
 				s.dialAtOnce(s.host(1), 12)
 			}
 			s.awaitRedirect(s.host(1))
-			for _, c := range s.held {
-				require.NoError(s.t, c.exchange())
-			}
+			s.exchangeOnAll()
 			s.host(2).shell("nft delete table inet full")
 		},
 	},
@@ -228,9 +216,7 @@ func stallAndResume(s *site, patience time.Duration, culprit machine, cure strin
 		var clients sync.WaitGroup
 		for i := 0; goesOn(i); i++ {
 			clients.Go(func() {
-				ctx, cancel := context.WithTimeout(s.t.Context(), patience)
-				defer cancel()
-				if c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(h1.frontend, 80).String()); err == nil {
+				if c, err := s.client.dialWithin(patience, h1.frontend); err == nil {
 					c.Close()
 				} else {
 					failed.Add(1)
@@ -295,13 +281,12 @@ func dialFromFarAndNear(s *site) {
 
 // addGuest makes a host's eth0 a bridge with br_netfilter, as on Proxmox, and returns a guest on that bridge.
 func (s *site) addGuest(h *host) machine {
-	guest, err := s.lab.AddHostWithPorts(h.fillIn("guest@"), port(h.fillIn("guests@"), h.fillIn("198.51.100.10@/24"), h.fillIn("2001:db8:1::10@/64")))
-	require.NoError(s.t, err)
+	guest := addMachine(s.t, s.lab, h.fillIn("guest@"), port(h.fillIn("guests@"), h.fillIn("198.51.100.10@/24"), h.fillIn("2001:db8:1::10@/64")))
 	require.NoError(s.t, s.lab.AddPort(h.Host, 2, port(h.fillIn("guests@"))))
 	h.shell(h.fillIn(`ip link set eth0 down; ip addr flush dev eth0; ip link set eth0 name uplink
-		ip link add eth0 address ` + h.linkAddr().String() + ` up type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
+		ip link add eth0 address ` + h.MAC(s.t).String() + ` up type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
 		for port in uplink eth2; do ip link set $port master eth0 up; done
 		ip addr add 198.51.100.@/24 brd + dev eth0; ip addr add 2001:db8:1::@/64 dev eth0 nodad
 		ip route add default via 198.51.100.254; ip route add default via 2001:db8:1::254`))
-	return machine{guest, s.t}
+	return guest
 }

@@ -60,11 +60,7 @@ func runWithHTTP3(t *testing.T, play func(*site)) {
 
 // startHTTP3 serves the host's name on port 80, by TCP and as the file "name" by HTTP/3.
 func (h *host) startHTTP3() *lab.Process {
-	ln, err := h.Listen("tcp", ":80")
-	require.NoError(h.t, err)
-	unused, err := h.ListenPacket("udp", ":81")
-	require.NoError(h.t, err)
-	h.serve(h.Name(), ln, unused)
+	h.startRelease(h.Name())
 
 	h.shell("cd " + h.dir + "; printf " + h.Name() + " >name; " +
 		"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=site -keyout key -out cert")

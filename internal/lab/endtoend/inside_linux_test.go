@@ -12,26 +12,22 @@ import (
 // In these situations a host cannot serve some clients of a peer, since its replies would not reach them.
 var insideSituations = []situation{
 	{
-		name:    "host-dials-from-other-address",
-		arrange: func(s *site) { s.configureAll("services", webRoundRobin) },
+		name: "host-dials-from-other-address", services: webRoundRobin,
 		play: func(s *site) {
 			s.host(2).shell("ip addr add 198.51.100.77/24 dev eth0; ip route add 198.51.100.1 dev eth0 src 198.51.100.77")
 			dialFromInside(s, s.host(2).machine)
 		},
 	},
 	{
-		name: "container-dials-peer",
+		name: "container-dials-peer", services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(2).shell("echo 1 >/proc/sys/net/ipv4/ip_forward")
 			s.shellOnAll("[ @ = 2 ] || ip route add 10.244.2.0/24 via 198.51.100.2")
 		},
 		play: func(s *site) {
-			added, err := s.lab.AddHostWithPorts("container")
-			require.NoError(s.t, err)
-			s.host(2).shell("ip link add pod1 address ee:ee:ee:ee:ee:ee up type veth peer name eth0 netns " + added.Namespace() + `
+			container := addMachine(s.t, s.lab, "container")
+			s.host(2).shell("ip link add pod1 address ee:ee:ee:ee:ee:ee up type veth peer name eth0 netns " + container.Namespace() + `
 				ip route add 10.244.2.2 dev pod1`)
-			container := machine{added, s.t}
 			container.shell(`ip link set eth0 up; ip address add 10.244.2.2 dev eth0
 				ip neighbour add 169.254.1.1 dev eth0 lladdr ee:ee:ee:ee:ee:ee; ip route add default via 169.254.1.1 dev eth0 onlink`)
 			dialFromInside(s, container)
@@ -39,9 +35,8 @@ var insideSituations = []situation{
 	},
 	{
 		// A filter on the way drops the replies of h2, also the relayed ones. h1 has no clients of its own to compare with.
-		name: "replies-lost-entry-serves-nobody", warns: []string{logtest.Redispatches, "server-ejected"},
+		name: "replies-lost-entry-serves-nobody", warns: []string{logtest.Redispatches, "server-ejected"}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(1).config["weight"] = "0"
 			s.shellOnAll("[ @ = 2 ] || echo 128 >/proc/sys/net/ipv4/ip_default_ttl")
 		},

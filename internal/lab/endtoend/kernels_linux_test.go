@@ -71,9 +71,7 @@ func TestGuestStarts(t *testing.T) {
 func TestGuestUserspace(t *testing.T) {
 	situation{
 		name: "restart", hosts: 2, noNAT: true,
-		arrange: func(s *site) {
-			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
-		},
+		services: `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`,
 		play: func(s *site) {
 			s.dialMany(s.host(1), 8, s.hold)
 			dialByIPv6(s)
@@ -93,9 +91,8 @@ func TestGuestFirewall(t *testing.T) {
 		usable = []string{userspace}
 	}
 	situation{
-		name: "without-module", hosts: 2, noNAT: true, warns: []string{"cannot ask its firewall"},
+		name: "without-module", hosts: 2, noNAT: true, warns: []string{"cannot ask its firewall"}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.banStranger("input", "drop")
 		},
 		play: func(s *site) {
@@ -120,10 +117,9 @@ func TestGuestFirewall(t *testing.T) {
 func TestGuestOldKernel(t *testing.T) {
 	const advice = "BPF needs Linux 6.1 or later"
 	situation{
-		name: "auto", hosts: 2, noNAT: true,
+		name: "auto", hosts: 2, noNAT: true, services: webRoundRobin,
 		arrange: func(s *site) {
 			s.configureAll("datapath", "auto")
-			s.configureAll("services", webRoundRobin)
 			for _, h := range s.hosts {
 				h.prefix = "" // with all of root's rights, only the kernel stands in the way
 			}
@@ -145,15 +141,12 @@ func TestGuestOldKernel(t *testing.T) {
 // A host with each datapath redirects to the other. That is all that is run on arm64.
 func TestGuestBothDatapaths(t *testing.T) {
 	situation{
-		name: "mixed", hosts: 2, noNAT: true,
+		name: "mixed", hosts: 2, noNAT: true, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(2).useDatapath(userspace)
 		},
 		play: func(s *site) {
-			for _, h := range s.hosts {
-				s.dialMany(h, 8, s.hold)
-			}
+			s.holdAtEach(8)
 		},
 	}.runAs(t, bpf)
 }
@@ -201,10 +194,9 @@ func TestGuestFlowtable(t *testing.T) {
 
 	// The servers are on the hosts, and only another port leads to a container.
 	situation{
-		name: "unrelated", hosts: 2, noNAT: true, manual: true,
+		name: "unrelated", hosts: 2, noNAT: true, manual: true, services: webRoundRobin,
 		warns: []string{"flow add", "table-full"},
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			for _, h := range s.hosts {
 				h.shell(`nft 'table inet shortcut {
 					flowtable fast { hook ingress priority 0; devices = { eth0 }; }
@@ -262,10 +254,9 @@ func killUnderLoad(s *site) {
 func TestGuestWireGuard(t *testing.T) {
 	skip.Without(t, "wg")
 	situation{
-		name: "wireguard", hosts: 2, noNAT: true,
+		name: "wireguard", hosts: 2, noNAT: true, services: webRoundRobin,
 		arrange: func(s *site) {
 			s.configureAll("datapath", "auto")
-			s.configureAll("services", webRoundRobin)
 			s.configureAll("addr", "10.9.0.@")
 			s.configureAll("peers", "[10.9.0.1, 10.9.0.2]")
 			joinByWireGuard(s.gateway, s.host(1).machine, s.host(2).machine)

@@ -20,7 +20,7 @@ var keySituations = []situation{
 			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
 			s.configureAll("path", "tunnel-and-back")
 			s.configureAll("keys", listKeys(1))
-			s.host(3).useDatapath(map[string]string{bpf: userspace, userspace: bpf}[s.datapath])
+			s.host(3).useDatapath(otherDatapath[s.datapath])
 		},
 		play: changeKey,
 	},
@@ -43,15 +43,11 @@ func changeKey(s *site) {
 	if s.control {
 		return
 	}
-	for step, keys := range []string{listKeys(1, 3, 4, 2), listKeys(2, 3, 4, 1), listKeys(2)} {
+	for _, keys := range []string{listKeys(1, 3, 4, 2), listKeys(2, 3, 4, 1), listKeys(2)} {
 		s.host(2).stopRouter(unix.SIGTERM)
 		s.configureAll("keys", keys)
 		for _, h := range []*host{s.host(1), s.host(3)} {
-			h.writeConfig()
-			require.NoError(s.t, h.router.Signal(unix.SIGHUP))
-			await(s.t, h.Name()+" has reloaded", func() (string, bool) {
-				return h.router.Output(), strings.Count(h.router.Output(), "configuration changed") > step
-			})
+			h.reload()
 			for _, c := range s.held {
 				if s.datapath == bpf || c.entry != "h2" && c.server != "h2" { // in user space, those of h2 pause
 					require.NoError(s.t, c.exchange(), "%s has got the keys %s", h.Name(), keys)
@@ -75,14 +71,7 @@ func (s *site) holdBetweenAllHosts() {
 			frontends = append(frontends, h.Addr6())
 		}
 		for _, h.frontend = range frontends {
-			served := map[string]bool{}
-			await(s.t, fmt.Sprintf("all hosts serve clients of %v", h.frontend), func() (string, bool) {
-				s.countRedirects(h, len(s.hosts), func(c *connection) error {
-					served[c.server] = true
-					return s.hold(c)
-				})
-				return fmt.Sprint(served), s.control || len(served) == len(s.hosts)
-			})
+			s.holdUntilServedBy(h, "h1", "h2", "h3")
 		}
 	}
 }

@@ -25,10 +25,9 @@ import (
 var limitSituations = []situation{
 	{
 		// h1 gets more short UDP sessions than its table holds, and then floods. Its router restarts in between.
-		name: "sessions-crowd-table", noNAT: true, warns: []string{"table-filling"},
+		name: "sessions-crowd-table", noNAT: true, warns: []string{"table-filling"}, services: withGame,
 		arrange: func(s *site) {
 			s.addClients()
-			s.configureAll("services", withGame)
 			s.useDefaultTables()
 			if *fullSizeFor == 0 {
 				s.host(1).config["max_flows"] = "2048"
@@ -59,9 +58,8 @@ var limitSituations = []situation{
 	},
 	{
 		// More clients dial h1 than its table holds, and the peers have room for them.
-		name: "table-fills", warns: []string{"table-filling", "table-full"},
+		name: "table-fills", warns: []string{"table-filling", "table-full"}, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(1).config["max_flows"] = "256"
 		},
 		play: func(s *site) {
@@ -76,9 +74,8 @@ var limitSituations = []situation{
 	},
 	{
 		// More forged datagrams reach h1 than its tables have room for.
-		name:    "udp-flood",
-		warns:   []string{"table-filling"},
-		arrange: func(s *site) { s.configureAll("services", webAndGame) },
+		name: "udp-flood", services: webAndGame,
+		warns: []string{"table-filling"},
 		play: func(s *site) {
 			require.NoError(s.t, s.flood(20_000, func(i int) []byte { return forgePacket(header.ProtoUDP, forgeSource(i), s.host(1)) }))
 			holdConnections(s)
@@ -86,10 +83,7 @@ var limitSituations = []situation{
 				return
 			}
 			await(s.t, "the forged flows have left the counts", func() (string, bool) {
-				flows := 0
-				for _, h := range s.hosts {
-					flows += h.countConnections("game")
-				}
+				flows := s.sumMetric(`carom_connections{service="game"}`)
 				return fmt.Sprint(flows, " are left"), flows == 0
 			})
 		},
@@ -180,9 +174,7 @@ var limitSituations = []situation{
 			holdConnections(s)
 			s.closeHeld((*connection).isRedirected) // they need the address
 			s.host(2).shell("ip addr del 198.51.100.12/24 dev eth0")
-			if !s.control {
-				s.host(1).awaitLine("status", "h2", "198.51.100.11")
-			}
+			s.awaitLine(s.host(1), "status", "h2", "198.51.100.11")
 			require.Zero(s.t, s.countRedirects(s.host(1), 30, s.hold))
 			s.host(1).frontend = s.host(1).Addr4()
 			holdConnections(s)
@@ -407,11 +399,7 @@ func (s *site) playShortSessions(visitors []visitor, n, perSecond int, used map[
 	}
 	sessions.Wait()
 	require.NoError(s.t, errors.Join(errs...))
-	served = map[string]int{}
-	for _, server := range servers {
-		served[server]++
-	}
-	return served
+	return countEach(servers)
 }
 
 func (s *site) connectAnew(v visitor, used map[string]bool) *connection {

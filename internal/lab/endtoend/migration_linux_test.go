@@ -62,12 +62,8 @@ func newMigration(t *testing.T, datapath string) *migration {
 	m := &migration{site: newSite(t, 3, datapath)}
 	m.addClients()
 	for _, h := range m.hosts {
-		ln, err := h.Listen("tcp", ":80")
-		require.NoError(t, err)
 		sayName := func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, h.Name()) }
-		server := &httptest.Server{Listener: ln, Config: &http.Server{Handler: http.HandlerFunc(sayName)}}
-		server.Start()
-		t.Cleanup(server.Close)
+		h.serveHTTP(":80", sayName, (*httptest.Server).Start)
 	}
 	m.proxy = m.addNeighbour()
 	m.proxy.shell("ip route add default via 198.51.100.254")
@@ -144,8 +140,7 @@ func (m *migration) carryOn(when string) {
 // readServices returns the services of the guide's first step, with the address of this site's proxy.
 func (m *migration) readServices() string {
 	section := readSection(m.t, "../../../docs/MIGRATING.md", "From a running proxy to carom")
-	services := regexp.MustCompile(`(?m)^ +services: (\[.*\])$`).FindStringSubmatch(section)
-	require.NotNil(m.t, services)
+	services := mustMatch(m.t, `(?m)^ +services: (\[.*\])$`, section)
 	return strings.Replace(services[1], "192.0.2.5", m.proxy.Addr4().String(), 1)
 }
 

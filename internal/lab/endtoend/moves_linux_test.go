@@ -6,30 +6,26 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // The cards become ports of bridges, which take their addresses, as when virtual machines are set up. Then that is undone.
 // Each host is an entry host and a serving host. h2 names its card in interfaces, and relays the replies of its clients.
 var movingAddress = situation{
-	name: "address-moves", hosts: 2,
+	name: "address-moves", hosts: 2, services: webRoundRobin,
 	warns: []string{"address-gone", "the interface is gone", logtest.Outage},
 	arrange: func(s *site) {
-		s.configureAll("services", webRoundRobin)
 		s.host(2).config["interfaces"] = "[eth0]"
 		s.host(2).config["path"] = "tunnel-and-back"
 	},
 	play: func(s *site) {
 		useAll := func() {
-			for _, h := range s.hosts {
-				s.dialMany(h, 12, s.hold)
-			}
+			s.holdAtEach(12)
 			s.exchangeOnAll()
 		}
 		useAll()
 		for _, h := range s.hosts {
-			h.shell("ip link add br0 address " + h.Link(s.t, "eth0").Attrs().HardwareAddr.String() + " type bridge; ip link set eth0 master br0")
+			h.shell("ip link add br0 address " + h.MAC(s.t).String() + " type bridge; ip link set eth0 master br0")
 			h.moveAddress("br0")
 		}
 		useAll()
@@ -44,11 +40,10 @@ var movingAddress = situation{
 // The address of h1 leaves a bridge for its card, and then the card for a macvlan. Each time, the clients' segments are
 // there before the router has followed.
 var lateFollower = situation{
-	name: "address-outruns-router", hosts: 2,
+	name: "address-outruns-router", hosts: 2, services: webRoundRobin,
 	warns: []string{"address-gone", "the interface is gone", logtest.Outage},
 	arrange: func(s *site) {
 		useBridges(s)
-		s.configureAll("services", webRoundRobin)
 		s.configureAll("path", "tunnel") // so that the kernel carries no connection for user space
 		s.host(1).shell("echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore")
 	},
@@ -69,9 +64,8 @@ var lateFollower = situation{
 
 // A bridge for routed guests borrows the host's address: on h2 before its router starts, and on h1 while it runs.
 var sharedAddress = situation{
-	name: "shared-address", hosts: 2,
+	name: "shared-address", hosts: 2, services: webRoundRobin,
 	arrange: func(s *site) {
-		s.configureAll("services", webRoundRobin)
 		s.host(2).lendAddress()
 	},
 	play: func(s *site) {
@@ -90,21 +84,15 @@ func (h *host) lendAddress() {
 // a connection.
 func outrunRouter(s *site, to string) {
 	h1 := s.host(1)
-	signal := func(sig unix.Signal) {
-		if !s.control {
-			require.NoError(s.t, h1.router.Signal(sig))
-		}
-	}
 	countResets := func() string { return h1.shell("nstat -asz TcpOutRsts") }
-	signal(unix.SIGSTOP)
+	h1.signalRouter(unix.SIGSTOP)
 	h1.moveAddress(to)
 	s.gateway.shell("ip neigh flush all")
 	s.host(2).shell("ip neigh flush all")
 	before := countResets()
-	exchanged := make(chan error, 1)
-	go func() { exchanged <- lab.InParallel(len(s.held), func(i int) error { return s.held[i].exchange() }) }()
+	awaitExchanges := startInParallel(len(s.held), func(i int) error { return s.held[i].exchange() })
 	await(s.t, "the kernel sends a reset", func() (string, bool) { return before, s.control || countResets() != before })
-	signal(unix.SIGCONT)
-	require.NoError(s.t, <-exchanged)
+	h1.signalRouter(unix.SIGCONT)
+	require.NoError(s.t, awaitExchanges())
 	s.awaitRedirect(h1)
 }

@@ -29,9 +29,7 @@ var networkSituations = []situation{
 			s.client.shell("for n in 1 2; do ip route add 10.9.0.$n via 10.0.0.$n; ip route add fd19::$n via fd10::$n; done")
 			s.configureAll("interfaces", "[eth1]")
 			s.configureAll("alias_prefixes", `[10.9.0.0/24, "fd19::/64"]`)
-			for _, h := range s.hosts {
-				h.shell(h.fillIn("for n in 1 2; do [ $n = @ ] || { ip route add 10.9.0.$n via 10.0.0.$n; ip route add fd19::$n via fd10::$n; }; done"))
-			}
+			s.shellOnAll("for n in 1 2; do [ $n = @ ] || { ip route add 10.9.0.$n via 10.0.0.$n; ip route add fd19::$n via fd10::$n; }; done")
 		},
 	},
 }
@@ -56,12 +54,7 @@ func (s *site) offerBothProtocols(addrs ...string) {
 func (s *site) holdRedirected(entry *host) {
 	for _, entry.frontend = range entry.frontends {
 		for _, network := range []string{"tcp", "udp"} {
-			await(s.t, fmt.Sprint("a peer serves ", network, " at ", entry.frontend), func() (string, bool) {
-				c, err := s.dialFrom(network, 0, entry)
-				require.NoError(s.t, err)
-				require.NoError(s.t, s.hold(c))
-				return "", s.control || c.isRedirected()
-			})
+			s.holdUntilRedirected(network, entry)
 		}
 	}
 }
@@ -71,9 +64,7 @@ func servePrivately(addr4, addr6 string) func(*site) {
 		for _, h := range s.hosts {
 			require.NoError(s.t, s.lab.AddPort(h.Host, 1, port("private", h.fillIn("10.0.0.@/24"), h.fillIn("fd10::@/64"))))
 		}
-		app, err := s.lab.AddHostWithPorts("app", port("private", "10.0.0.50/24", "fd10::50/64"))
-		require.NoError(s.t, err)
-		s.client = machine{app, s.t}
+		s.client = addMachine(s.t, s.lab, "app", port("private", "10.0.0.50/24", "fd10::50/64"))
 		s.offerBothProtocols(addr4, addr6)
 		s.filterFamily("inet", "accept", "iifname eth0 meta l4proto { tcp, udp } th dport 80 drop")
 	}
@@ -83,9 +74,7 @@ func servePrivately(addr4, addr6 string) func(*site) {
 // ones. A server's echo of those would spoil the client's next exchange.
 func knockFromOutside(s *site) {
 	s.holdRedirected(s.host(1))
-	outside, err := s.lab.AddHostWithPorts("neighbour", port(lab.LAN, "198.51.100.200/24", "2001:db8:1::200/64"))
-	require.NoError(s.t, err)
-	neighbour := machine{outside, s.t}
+	neighbour := addMachine(s.t, s.lab, "neighbour", port(lab.LAN, "198.51.100.200/24", "2001:db8:1::200/64"))
 	s.shellOnAll(`nft 'table inet watch { chain input { type filter hook input priority filter + 1
 		meta l4proto { tcp, udp } th sport 999 counter; }; }'`)
 	for _, h := range s.hosts {
@@ -110,8 +99,6 @@ func knockFromOutside(s *site) {
 // TestUpgradeWithTwoNetworks is TestUpgrade for routers that talk on a private network, while clients use the public one.
 // The previous release may forward by L2 there. Its peers then change to the tunnel, and may lose datagrams until they have.
 func TestUpgradeWithTwoNetworks(t *testing.T) {
-	t.Parallel()
-	lab.Require(t)
 	upgrade := situation{
 		name: "upgrade", hosts: 2, noNAT: true,
 		arrange: func(s *site) {
@@ -139,12 +126,7 @@ func TestUpgradeWithTwoNetworks(t *testing.T) {
 			}
 		},
 	}
-	for _, datapath := range datapaths {
-		t.Run(datapath, func(t *testing.T) {
-			t.Parallel()
-			upgrade.runAs(t, datapath)
-		})
-	}
+	onBoth(t, upgrade.runAs)
 }
 
 // resume is exchange for a path that may be broken for a while: a datagram is repeated until the same server answers.

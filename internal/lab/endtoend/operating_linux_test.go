@@ -73,9 +73,7 @@ func TestOperating(t *testing.T) {
 	s.loadFirstHost()
 	texts := make(map[string]string)
 	for _, page := range operatingPages {
-		text, err := os.ReadFile("../../../docs/" + page)
-		require.NoError(t, err)
-		texts[page] = string(text)
+		texts[page] = readFile(t, "../../../docs/"+page)
 		for _, m := range shownCommand.FindAllStringSubmatch(texts[page], -1) {
 			require.Contains(t, commandOrder, m[1], page)
 		}

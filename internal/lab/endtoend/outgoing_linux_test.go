@@ -18,10 +18,8 @@ import (
 // h1 asks a server outside and one at h2, from ports that belong to a service.
 var ownDatagrams = situation{
 	name: "own-datagrams", hosts: 2, noNAT: true,
-	arrange: func(s *site) {
-		s.addClients()
-		s.configureAll("services", strings.Replace(withGame, "[80, 82]", "80-83", 1))
-	},
+	services: strings.Replace(withGame, "[80, 82]", "80-83", 1),
+	arrange:  (*site).addClients,
 	play: func(s *site) {
 		h1 := s.host(1)
 		s.awaitRedirectOf(visitorsOf(h1, "udp")[0])
@@ -58,8 +56,7 @@ var ownDatagrams = situation{
 
 // h1 has no clients when its router restarts, but keeps asking a server outside.
 var ownDatagramsAlone = situation{
-	name: "own-datagrams-alone", hosts: 2, noNAT: true,
-	arrange: func(s *site) { s.configureAll("services", withGame) },
+	name: "own-datagrams-alone", hosts: 2, noNAT: true, services: withGame,
 	play: func(s *site) {
 		h1 := s.host(1)
 		s.client.echoDatagrams(53)
@@ -78,16 +75,11 @@ var ownDatagramsAlone = situation{
 
 // h1's server streams to a client since before the routers, and the client rarely sends.
 var olderStream = situation{
-	name: "older-stream", hosts: 2, noNAT: true, manual: true,
-	arrange: func(s *site) { s.configureAll("services", withGame) },
+	name: "older-stream", hosts: 2, noNAT: true, manual: true, services: withGame,
 	play: func(s *site) {
 		h1 := s.host(1)
-		server, err := h1.ListenPacket("udp", ":82")
-		require.NoError(s.t, err)
-		defer server.Close()
-		c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(h1.Addr4(), 82).String())
-		require.NoError(s.t, err)
-		defer c.Close()
+		server := h1.ListenPacketForTest(s.t, "udp", ":82")
+		c := s.client.DialForTest(s.t, "udp", netip.AddrPortFrom(h1.Addr4(), 82).String())
 		go func() {
 			for cadence.Sleep(s.t.Context(), 50*time.Millisecond) {
 				_, _ = server.WriteTo([]byte("frame"), c.LocalAddr()) // If none leaves, the session never counts.
@@ -95,7 +87,7 @@ var olderStream = situation{
 		}()
 
 		s.startRouters()
-		_, err = c.Write([]byte("report"))
+		_, err := c.Write([]byte("report"))
 		require.NoError(s.t, err)
 		require.NoError(s.t, server.SetReadDeadline(time.Now().Add(clientTimeout)))
 		_, _, err = server.ReadFrom(make([]byte, 16))
@@ -107,10 +99,7 @@ var olderStream = situation{
 }
 
 func TestGuardAdmitsAnswers(t *testing.T) {
-	t.Parallel()
-	s := newLAN(t, "a", "b")
-	a := s.host(1)
-	b := s.host(2)
+	_, a, b := newPair(t)
 	a.config["services"] = "{protocol: udp, port: 123-124}"
 	a.echoDatagrams(124)
 	b.echoDatagrams(123)

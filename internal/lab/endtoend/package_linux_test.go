@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -109,8 +108,7 @@ func (d *debian) do(command ...string) string {
 // install installs a package of the folder.
 func (d *debian) install(file string) {
 	d.t.Helper()
-	deb, err := os.ReadFile(file)
-	require.NoError(d.t, err)
+	deb := []byte(readFile(d.t, file))
 	require.NoError(d.t, os.WriteFile(filepath.Join(d.root, "carom.deb"), deb, 0o600))
 	d.do("dpkg", "--install", "/carom.deb")
 	require.NoError(d.t, os.Remove(filepath.Join(d.root, "carom.deb")))
@@ -127,9 +125,8 @@ func (d *debian) files() (all []string) {
 		all = append(all, path)
 		return err
 	}))
-	users, err := os.ReadFile(filepath.Join(d.root, "etc/passwd"))
-	require.NoError(d.t, err)
-	return append(all, string(users), d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.describeLinksAndRules())
+	users := readFile(d.t, filepath.Join(d.root, "etc/passwd"))
+	return append(all, users, d.do("find", "/sys/fs/bpf", "-printf", "%p %m\\n"), d.describeLinksAndRules())
 }
 
 // CAROM_DEBIAN is a folder with a minimal Debian with systemd, root, and two versions of the package, 1.deb and 2.deb.
@@ -245,10 +242,7 @@ func (s *site) tryUnwritablePin(d *debian) {
 
 // testUnitOfEmbedder runs examples/webserver as its own user, with the lines that the guide gives for its unit.
 func testUnitOfEmbedder(t *testing.T, root string) {
-	guide, err := os.ReadFile("../../../docs/EMBEDDING.md")
-	require.NoError(t, err)
-	block := regexp.MustCompile("(?s)```ini\n(.*?)```").FindSubmatch(guide)
-	require.NotNil(t, block)
+	block := mustMatch(t, "(?s)```ini\n(.*?)```", readFile(t, "../../../docs/EMBEDDING.md"))
 	program := filepath.Join(root, "usr/local/bin/webserver")
 	out, err := exec.Command("go", "build", "-o", program, "../../../examples/webserver").CombinedOutput()
 	require.NoError(t, err, "%s", out)
@@ -259,15 +253,14 @@ func testUnitOfEmbedder(t *testing.T, root string) {
 	b.config["services"] = "[{name: web, port: 80}]"
 	delete(b.config, "period")
 	b.startRouter()
-	bare, err := s.lab.AddHostWithPorts("a", port(lab.LAN, "10.2.0.2/24")) // The hosts of newLAN have a server already.
-	require.NoError(t, err)
-	a := newHost(machine{bare, t}, 2)
+	bare := addMachine(t, s.lab, "a", port(lab.LAN, "10.2.0.2/24")) // The hosts of newLAN have a server already.
+	a := newHost(bare, 2)
 	a.shell("ip route add default via 10.2.0.101")
 	d := a.boot(root)
 	d.do("sh", "-c", "echo a >/proc/sys/kernel/hostname")
 	d.do("useradd", "--system", "webserver")
 	defer d.do("userdel", "webserver")
-	unit := string(block[1]) + "ExecStart=/usr/local/bin/webserver\nEnvironment=CAROM_KEY=00112233445566778899aabbccddeeff\n"
+	unit := block[1] + "ExecStart=/usr/local/bin/webserver\nEnvironment=CAROM_KEY=00112233445566778899aabbccddeeff\n"
 	d.do("sh", "-c", `printf %s "$0" >/run/systemd/system/webserver.service`, unit)
 
 	d.do("systemctl", "start", "webserver")

@@ -8,7 +8,6 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -83,10 +82,7 @@ func (s *site) dialAsAll(kinds []kind, port uint16) (all []*connection, servers 
 // all locally.
 func (s *site) awaitChoice(service string) {
 	if !s.control {
-		await(s.t, "any host may get "+service, func() (string, bool) {
-			out, status := s.host(1).carom("status")
-			return out, status == 0 && !strings.Contains(out, "gets no new connections of "+service)
-		})
+		s.host(1).awaitAbsence("status", "gets no new connections of "+service)
 	}
 }
 
@@ -145,17 +141,14 @@ func dialTwice(s *site) {
 	s.awaitBindings(len(want)) // Until h2 knows of a binding, its reason is the hash.
 	for _, server := range []string{"h1", "h2"} {
 		third := s.dialAs(slices.Index(got, server), kind{"tcp", h2.Addr4()}, 443)
-		await(s.t, "explain names the reason", func() (string, bool) {
-			out, _ := h1.carom("explain", third.LocalAddr().String())
-			return out, strings.Contains(out, "persistence: the client is bound to "+server)
-		})
+		h1.awaitOutput("explain "+third.LocalAddr().String(), "persistence: the client is bound to "+server)
 		third.Close()
 	}
 	for _, c := range slices.Concat(firsts, seconds) {
 		c.Close()
 	}
-	byTCP := countWords(strings.Join(want[:2*clients], " "))
-	byUDP := countWords(strings.Join(want[2*clients:], " "))
+	byTCP := countEach(want[:2*clients])
+	byUDP := countEach(want[2*clients:])
 	s.showBoundClients(h2, byTCP["h2"])
 	s.drainBoundClients(h2, byTCP["h2"]+byUDP["h2"])
 
@@ -198,14 +191,12 @@ func (s *site) showBoundClients(h *host, want int) {
 
 // drainBoundClients drains a host to which some idle clients are bound, and ends the drain before they return.
 func (s *site) drainBoundClients(h *host, bound int) {
-	out, status := h.carom("drain", "--wait", "--timeout=3s")
-	require.Equal(s.t, 1, status, out)
+	out := h.requireStatus(1, "drain", "--wait", "--timeout=3s")
 	require.Contains(s.t, out, "the same command with --force moves them all")
 	require.Contains(s.t, out, fmt.Sprintf("%d clients are bound to it", bound))
 	require.Regexp(s.t, `still has bound clients, such as (192\.168\.1\.1\d\d|2001:db8:3:1\d\d::), `, out)
 
-	out, status = h.carom("drain", "--force", "--wait", "--timeout="+waitLimit.String())
-	require.Zero(s.t, status, out)
+	out = h.drain("--force", "--wait", "--timeout="+waitLimit.String())
 	require.Contains(s.t, out, h.Name()+" is drained")
 	h.mustCarom("undrain")
 }

@@ -26,11 +26,23 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
+func readFile(t *testing.T, path string) string {
+	text, err := os.ReadFile(path)
+	require.NoError(t, err)
+	return string(text)
+}
+
+// mustMatch returns the first match of a pattern in a text, followed by its groups.
+func mustMatch(t *testing.T, pattern, text string) []string {
+	t.Helper()
+	match := regexp.MustCompile(pattern).FindStringSubmatch(text)
+	require.NotNil(t, match, "%s is not in:\n%s", pattern, text)
+	return match
+}
+
 // readSection returns the text below a heading of a guide, up to the next heading.
 func readSection(t *testing.T, guide, heading string) string {
-	text, err := os.ReadFile(guide)
-	require.NoError(t, err)
-	_, section, isFound := strings.Cut(string(text), "# "+heading+"\n")
+	_, section, isFound := strings.Cut(readFile(t, guide), "# "+heading+"\n")
 	require.True(t, isFound, "%s has no section %q", guide, heading)
 	section, _, _ = strings.Cut(section, "\n##")
 	return section
@@ -38,9 +50,7 @@ func readSection(t *testing.T, guide, heading string) string {
 
 // readRecipe returns the first indented block of a section.
 func readRecipe(t *testing.T, guide, heading string) string {
-	recipe := regexp.MustCompile(`(?m)(^    .*\n)+`).FindString(readSection(t, guide, heading))
-	require.NotEmpty(t, recipe, heading)
-	return recipe
+	return mustMatch(t, `(?m)(^    .*\n)+`, readSection(t, guide, heading))[0]
 }
 
 // follow runs a guide's commands on the host. They must succeed.
@@ -121,19 +131,15 @@ func (s *site) startAudience(dns ...*host) *audience {
 	c := &audience{site: s}
 	c.publish(dns...)
 	ctx, cancel := context.WithCancel(s.t.Context())
-	ended := make(chan error, 1)
 	const atOnce = 5 // So an address rests for far longer than its binding lasts.
-	go func() {
-		ended <- lab.InParallel(atOnce, func(first int) error {
-			for client := first; ctx.Err() == nil; client += atOnce {
-				if err := c.playSession(client % clients); err != nil {
-					return err
-				}
+	wait := startInParallel(atOnce, func(first int) error {
+		for client := first; ctx.Err() == nil; client += atOnce {
+			if err := c.playSession(client % clients); err != nil {
+				return err
 			}
-			return nil
-		})
-	}()
-	wait := sync.OnceValue(func() error { return <-ended })
+		}
+		return nil
+	})
 	c.stop = func() {
 		cancel()
 		require.NoError(s.t, wait())
@@ -197,10 +203,8 @@ func TestGuideFirstInstallation(t *testing.T) {
 	s := newSiteWithSessions(t, bpf)
 	s.startServers()
 	section := readSection(t, "../../../docs/SETUP.md", "A dry run")
-	services := regexp.MustCompile(`(?m)^services: (\[.*\])`).FindStringSubmatch(section)
-	require.NotNil(t, services)
-	start := regexp.MustCompile("Run `(carom .+?)`, and then `(.+?)`").FindStringSubmatch(section)
-	require.NotNil(t, start)
+	services := mustMatch(t, `(?m)^services: (\[.*\])`, section)
+	start := mustMatch(t, "Run `(carom .+?)`, and then `(.+?)`", section)
 	dryRun := strings.Replace(services[1], "}", ", persistence: 30m}", 1)
 	for _, h := range s.hosts {
 		require.NoError(t, s.hold(s.mustDial(h)))
@@ -267,7 +271,7 @@ func TestGuideAddingAHost(t *testing.T) {
 
 func TestGuideChangingTheDatapath(t *testing.T) {
 	t.Parallel()
-	for from, to := range map[string]string{bpf: userspace, userspace: bpf} {
+	for from, to := range otherDatapath {
 		t.Run(from, func(t *testing.T) {
 			s := newSiteWithSessions(t, from)
 			h1, h2, h3 := s.host(1), s.host(2), s.host(3)
@@ -294,8 +298,7 @@ func TestGuideChangingTheDatapath(t *testing.T) {
 // startRelease starts a server that greets with a name of its own, since it knows no session of the last one. The
 // returned function ends it with its connections.
 func (h *host) startRelease(name string) (stop func()) {
-	ln, err := h.Listen("tcp", ":80")
-	require.NoError(h.t, err)
+	ln := h.ListenForTest(h.t, "tcp", ":80")
 	return lab.ServeForTest(context.Background(), h.t, ln, func(c net.Conn) { serveConnection(name, c) })
 }
 
@@ -321,10 +324,8 @@ func TestGuideRollingDeploy(t *testing.T) {
 				stopOld[h]()
 				h.startRelease(h.Name() + "-new")
 			case strings.HasPrefix(call, "curl "): // These servers speak no HTTP, so the smoke test reads the greeting.
-				conn, err := deployer.DialContext(t.Context(), "tcp", h.Addr4().String()+":80")
-				require.NoError(t, err)
-				smoke := &connection{Conn: conn}
-				require.NoError(t, errors.Join(smoke.readGreeting(""), smoke.Close()))
+				smoke := deployer.dialPeer(kind{"tcp", h.Addr4()}, 80)
+				require.NoError(t, smoke.Close())
 				require.Equal(t, h.Name()+"-new", smoke.server)
 			default:
 				return h.runForGuide(call)
@@ -338,43 +339,38 @@ func TestGuideRollingDeploy(t *testing.T) {
 
 // The status 5 keeps "carom check && systemctl restart carom" from ending connections, and blocks nothing else.
 func TestCheckSparesConnections(t *testing.T) {
-	t.Parallel()
-	lab.Require(t)
-	for from, to := range map[string]string{bpf: userspace, userspace: bpf} {
-		t.Run(from, func(t *testing.T) {
-			t.Parallel()
-			s := newSite(t, 2, from)
-			h1 := s.host(1)
-			s.startServers()
-			s.startRouters()
-			s.dialMany(h1, 8, s.hold)
-			h1.config["weight"] = "50"
-			h1.requireCheck(cli.ExitOK, "a file for a reload")
-			h1.config["period"] = "2s"
-			h1.requireCheck(cli.ExitOK, "a restart that adopts the connections")
-			delete(h1.config, "period")
-			if from == bpf {
-				pin := h1.config["pin"]
-				h1.config["pin"] = pin + "2"
-				h1.requireCheck(cli.ExitLosesConnections, "another pin")
-				h1.config["pin"] = pin
-			}
-			h1.useDatapath(to)
-			h1.requireCheck(cli.ExitLosesConnections, "another datapath")
-			h1.drain("--keep")
-			h1.requireCheck(cli.ExitLosesConnections, "an unfinished drain")
-			s.exchangeOnAll()
+	onBoth(t, func(t *testing.T, from string) {
+		s := newSite(t, 2, from)
+		h1 := s.host(1)
+		s.startServers()
+		s.startRouters()
+		s.dialMany(h1, 8, s.hold)
+		h1.config["weight"] = "50"
+		h1.requireCheck(cli.ExitOK, "a file for a reload")
+		h1.config["period"] = "2s"
+		h1.requireCheck(cli.ExitOK, "a restart that adopts the connections")
+		delete(h1.config, "period")
+		if from == bpf {
+			pin := h1.config["pin"]
+			h1.config["pin"] = pin + "2"
+			h1.requireCheck(cli.ExitLosesConnections, "another pin")
+			h1.config["pin"] = pin
+		}
+		h1.useDatapath(otherDatapath[from])
+		h1.requireCheck(cli.ExitLosesConnections, "another datapath")
+		h1.drain("--keep")
+		h1.requireCheck(cli.ExitLosesConnections, "an unfinished drain")
+		s.exchangeOnAll()
 
-			s.closeHeld(func(*connection) bool { return true })
-			h1.drain("--keep", "--wait")
-			h1.requireCheck(cli.ExitOK, "a finished drain")
+		s.closeHeld(func(*connection) bool { return true })
+		h1.drain("--keep", "--wait")
+		h1.requireCheck(cli.ExitOK, "a finished drain")
 
-			require.Contains(t, h1.mustCarom("undrain", "--wait"), "checked only for a listener")
-			s.dialMany(h1, 8, s.hold)
-			h1.stopRouter(unix.SIGTERM)
-			h1.requireCheck(cli.ExitOK, "no router runs")
-		})
-	}
+		require.Contains(t, h1.mustCarom("undrain", "--wait"), "checked only for a listener")
+		s.dialMany(h1, 8, s.hold)
+		h1.stopRouter(unix.SIGTERM)
+		h1.requireCheck(cli.ExitOK, "no router runs")
+	})
 }
 
 // requireCheck requires an exit status of "carom check".
@@ -387,26 +383,19 @@ func (h *host) requireCheck(want int, when string) {
 // One redirected connection keeps both its entry host and its serving host from parting. Once they have parted, the
 // check blocks no restart that would join them again.
 func TestCheckKeepsPeersTogether(t *testing.T) {
-	t.Parallel()
-	lab.Require(t)
-	for _, datapath := range []string{bpf, userspace} {
+	onBoth(t, func(t *testing.T, datapath string) {
 		for network, key := range map[string]string{"tcp": "tunnel_port", "udp": "report_port"} {
-			t.Run(datapath+"/"+network, func(t *testing.T) {
+			t.Run(network, func(t *testing.T) {
 				t.Parallel()
 				logtest.Expect(t, logtest.Outage, hostsDiffer, "connections of the last router end")
 				s := newSite(t, 2, datapath)
 				h1, h2 := s.host(1), s.host(2)
-				useTwoRoundRobins(s)
+				s.configureAll("services", twoRoundRobins)
 				s.startServersAt(":80")
 				s.startRouters()
 				s.configureAll(key, "7080")
 				h1.requireCheck(cli.ExitOK, "no connection")
-				await(t, "h1 redirects", func() (string, bool) {
-					conn, err := s.dialFrom(network, 0, h1)
-					require.NoError(t, err)
-					require.NoError(t, s.hold(conn))
-					return "", conn.isRedirected()
-				})
+				s.holdUntilRedirected(network, h1)
 				s.exchangeOnAll()
 				h1.requireCheck(cli.ExitLosesConnections, "it forwards")
 				h2.requireCheck(cli.ExitLosesConnections, "it serves")
@@ -417,7 +406,7 @@ func TestCheckKeepsPeersTogether(t *testing.T) {
 				h1.requireCheck(cli.ExitOK, "the change is undone")
 			})
 		}
-	}
+	})
 }
 
 // hostsDiffer matches the warnings of hosts that differ in a cluster-wide setting.
@@ -519,9 +508,7 @@ func TestTakeoversFollowTheDryRun(t *testing.T) {
 	s.configureAll("services", dryRun)
 	s.startServers()
 	s.startRouters()
-	require.NoError(t, h2.router.Signal(unix.SIGSTOP)) // or the router would see its links go down, and warn
-	h2.shell("ip link set group default down")
-	h2.stopRouter(unix.SIGKILL)
+	h2.cutOff()
 	h1.awaitLine("status", "h2", "unreachable")
 	time.Sleep(3 * time.Second) // a takeover takes two
 	require.Zero(t, h1.readMetric("carom_takeovers"))

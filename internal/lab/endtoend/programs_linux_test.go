@@ -38,10 +38,10 @@ func (h *host) awaitListener(port int) {
 	})
 }
 
-// countWords returns how often each word occurs in a text.
-func countWords(text string) map[string]int {
+// countEach returns how often each word occurs.
+func countEach(words []string) map[string]int {
 	counts := make(map[string]int)
-	for word := range strings.FieldsSeq(text) {
+	for _, word := range words {
 		counts[word]++
 	}
 	return counts
@@ -77,7 +77,7 @@ func TestSocketIO(t *testing.T) {
 	const name = "www.example.org"
 	openSessions := func(s *site, name, how string) map[string]int {
 		s.awaitChoice("web")
-		servers := countWords(s.client.shell(node + fmt.Sprintf("dial http://%s $(seq -f 192.168.1.%%g 100 %d)", name, 99+clients)))
+		servers := countEach(strings.Fields(s.client.shell(node + fmt.Sprintf("dial http://%s $(seq -f 192.168.1.%%g 100 %d)", name, 99+clients))))
 		s.t.Logf("%s: %d of %d sessions have worked: %v", how, clients-servers["failed"], clients, servers)
 		return servers
 	}

@@ -86,15 +86,14 @@ func (m *monitor) alerts() (expressions []string) {
 
 // plots returns the expressions of the dashboard, as Grafana fills them in, and the legend of each.
 func plots(t *testing.T) map[string]string {
-	text, err := os.ReadFile("../../../examples/carom/dist/dashboard.json")
-	require.NoError(t, err)
+	text := readFile(t, "../../../examples/carom/dist/dashboard.json")
 	var dashboard struct {
 		Panels []struct {
 			Targets []struct{ Expr, LegendFormat string }
 		}
 	}
 	legends := make(map[string]string)
-	require.NoError(t, json.Unmarshal(text, &dashboard))
+	require.NoError(t, json.Unmarshal([]byte(text), &dashboard))
 	for _, p := range dashboard.Panels {
 		for _, target := range p.Targets {
 			legends[strings.NewReplacer("$__rate_interval", "10s", "$service", ".*").Replace(target.Expr)] = target.LegendFormat
@@ -113,12 +112,10 @@ func TestAlertRules(t *testing.T) {
 	out, err := exec.Command(promtool, "test", "rules", folder+"alerts_test.yaml").CombinedOutput()
 	require.NoError(t, err, string(out))
 
-	rules, err := os.ReadFile(folder + "alerts.yaml")
-	require.NoError(t, err)
-	tests, err := os.ReadFile(folder + "alerts_test.yaml")
-	require.NoError(t, err)
-	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllSubmatch(rules, -1) {
-		require.Contains(t, string(tests), string(alert[1]), "each alert has a test")
+	rules := readFile(t, folder+"alerts.yaml")
+	tests := readFile(t, folder+"alerts_test.yaml")
+	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(rules, -1) {
+		require.Contains(t, tests, alert[1], "each alert has a test")
 	}
 }
 
@@ -126,11 +123,10 @@ func TestAlertRules(t *testing.T) {
 // has stopped.
 func TestPrometheus(t *testing.T) {
 	path := skip.Without(t, "prometheus")
-	t.Parallel()
-	s := newLAN(t, "a", "b")
+	s, a, b := newPair(t)
 	s.configureAll("http", "0.0.0.0:6090")
-	s.host(1).config["weight"] = "0" // so that one gets nothing
-	s.host(2).config["weight"] = "1"
+	a.config["weight"] = "0" // so that one gets nothing
+	b.config["weight"] = "1"
 	s.launchRouters()
 	m := s.monitor(t, path)
 	findPlots := func(ofFailures bool) {
@@ -151,7 +147,7 @@ func TestPrometheus(t *testing.T) {
 			m.awaitValue(name)
 		}
 	}
-	s.hosts[1].stopRouter(unix.SIGTERM)
+	b.stopRouter(unix.SIGTERM)
 	findPlots(true)
-	m.awaitValue(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, s.hosts[1].Addr4()))
+	m.awaitValue(fmt.Sprintf(`ALERTS{alertname="CaromRouterDown", instance="%v:6090"}`, b.Addr4()))
 }

@@ -56,8 +56,7 @@ const providerMachines = 4
 
 // serve runs one of the provider's APIs until the test ends, one request at a time.
 func (p *provider) serve(m machine, address string, api func(*provider) http.Handler) {
-	ln, err := m.Listen("tcp", address)
-	require.NoError(m.t, err)
+	ln := m.ListenForTest(m.t, "tcp", address)
 	handler := api(p)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		p.mu.Lock()
@@ -294,9 +293,7 @@ func TestMovePrograms(t *testing.T) {
 		t.Run(row.client+"/"+row.name, func(t *testing.T) {
 			skip.Without(t, row.client)
 			client := clients[row.client]
-			h, err := lab.NewForTest(t).AddHostWithPorts("h2")
-			require.NoError(t, err)
-			h2 := machine{h, t}
+			h2 := addMachine(t, lab.NewForTest(t), "h2")
 			p := &provider{owners: map[string]int{addr: 1, neighbour: 1}}
 			if row.arrange != nil {
 				row.arrange(p)

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -100,7 +101,7 @@ var queuedThroughRestart = limitedSituation("queued-through-restart", 2, 2, func
 
 var limitInDryRun = situation{
 	name: "limit-in-dry-run", hosts: 2, noNAT: true,
-	arrange: func(s *site) { s.configureAll("services", "[{name: web, port: 80, policy: stay, max_connections: 1}]") },
+	services: "[{name: web, port: 80, policy: stay, max_connections: 1}]",
 	play: func(s *site) {
 		require.Zero(s.t, s.countRedirects(s.host(1), 5, s.hold))
 		if !s.control {
@@ -122,11 +123,9 @@ func limitedSituation(name string, hosts, limit int, play func(*site)) situation
 			})
 		}
 	}
-	return situation{name: name, hosts: hosts, noNAT: true, arrange: arrange, play: func(s *site) {
-		if !s.control {
-			s.awaitChoice("web")
-			play(s)
-		}
+	return situation{name: name, hosts: hosts, noNAT: true, needsRouters: true, arrange: arrange, play: func(s *site) {
+		s.awaitChoice("web")
+		play(s)
 	}}
 }
 
@@ -165,12 +164,8 @@ func (c countedConn) Close() error {
 
 // startCountingServer runs in place of the host's server.
 func (h *host) startCountingServer() *countingListener {
-	ln, err := h.Listen("tcp", h.listen)
-	require.NoError(h.t, err)
-	unused, err := h.ListenPacket("udp", "127.0.0.1:0")
-	require.NoError(h.t, err)
-	counting := &countingListener{Listener: ln}
-	h.serve(h.Name(), counting, unused)
+	counting := &countingListener{Listener: h.ListenForTest(h.t, "tcp", h.listen)}
+	lab.ServeForTest(h.t.Context(), h.t, counting, func(c net.Conn) { serveConnection(h.Name(), c) })
 	h.listen = ""
 	return counting
 }
@@ -210,50 +205,41 @@ func (b burst) take(n int) (served []*connection) {
 func (s *site) awaitQueued(service string, want int) {
 	s.t.Helper()
 	await(s.t, fmt.Sprint(want, " clients are queued"), func() (string, bool) {
-		queued := 0
-		for _, h := range s.hosts {
-			queued += h.readMetric(`carom_queued_connections{service="` + service + `"}`)
-		}
+		queued := s.sumMetric(`carom_queued_connections{service="` + service + `"}`)
 		return fmt.Sprint(queued), queued == want
 	})
 }
 
 func TestLimitIsRefusedWhereItCannotHold(t *testing.T) {
-	t.Parallel()
-	for _, datapath := range datapaths {
-		t.Run(datapath, func(t *testing.T) {
-			t.Parallel()
-			logtest.Expect(t, "max_connections")
-			h := newLAN(t, "a").hosts[0]
-			h.useDatapath(datapath)
-			h.shell("ip addr add 10.2.0.51/32 dev lo")
-			h.config["interfaces"] = "[eth0]"
-			requireRefusals := func(command string) {
-				for settings, why := range map[string]string{"protocol: udp": "only TCP", "addrs: [10.2.0.51]": "10.2.0.51 is on lo"} {
-					h.config["services"] = "[{name: db, port: 80, max_connections: 5, " + settings + "}]"
-					h.writeConfig()
-					out, status := h.carom(command)
-					require.NotZero(t, status, "%s: %s", command, out)
-					require.Regexp(t, "max_connections.*"+why, out, command)
-				}
+	onBoth(t, func(t *testing.T, datapath string) {
+		logtest.Expect(t, "max_connections")
+		h := newLAN(t, "a").hosts[0]
+		h.useDatapath(datapath)
+		h.shell("ip addr add 10.2.0.51/32 dev lo")
+		h.config["interfaces"] = "[eth0]"
+		requireRefusals := func(command string) {
+			for settings, why := range map[string]string{"protocol: udp": "only TCP", "addrs: [10.2.0.51]": "10.2.0.51 is on lo"} {
+				h.config["services"] = "[{name: db, port: 80, max_connections: 5, " + settings + "}]"
+				h.writeConfig()
+				out, status := h.carom(command)
+				require.NotZero(t, status, "%s: %s", command, out)
+				require.Regexp(t, "max_connections.*"+why, out, command)
 			}
-			requireRefusals("check")
-			requireRefusals("run")
+		}
+		requireRefusals("check")
+		requireRefusals("run")
 
-			h.config["services"] = "[{name: db, port: 80, max_connections: 3}]"
-			h.startRouter()
-			requireRefusals("reload")
-			require.Equal(t, 3, h.readMetric(`carom_max_connections{service="db"}`))
-		})
-	}
+		h.config["services"] = "[{name: db, port: 80, max_connections: 3}]"
+		h.startRouter()
+		requireRefusals("reload")
+		require.Equal(t, 3, h.readMetric(`carom_max_connections{service="db"}`))
+	})
 }
 
 // readWholeFile returns the block in a language from the guide's translation of a whole haproxy.cfg.
 func readWholeFile(t *testing.T, language string) string {
 	section := readSection(t, "../../../docs/MIGRATING.md", "A whole haproxy.cfg")
-	block := regexp.MustCompile("```" + language + "\n([^`]*)").FindStringSubmatch(section)
-	require.NotNil(t, block, language)
-	return block[1]
+	return mustMatch(t, "```"+language+"\n([^`]*)", section)[1]
 }
 
 // The control only lets HAProxy read the original.

@@ -24,34 +24,31 @@ import (
 
 // useRecipe gives all hosts the services of the recipe in docs/MIGRATING.md that has a service of that name.
 func (s *site) useRecipe(service string) {
-	guide, err := os.ReadFile("../../../docs/MIGRATING.md")
-	require.NoError(s.t, err)
-	recipe := regexp.MustCompile("services:(\n  - name: " + service + "\n[^`]*)").FindSubmatch(guide)
-	require.NotNil(s.t, recipe, service)
+	guide := readFile(s.t, "../../../docs/MIGRATING.md")
+	recipe := mustMatch(s.t, "services:(\n  - name: "+service+"\n[^`]*)", guide)
 	for _, h := range s.hosts {
-		h.config["services"] = string(recipe[1])
+		h.config["services"] = recipe[1]
 	}
 }
 
-// serveStatus answers each request with a status, until the returned server is closed.
-func (h *host) serveStatus(address string, code int, start func(*httptest.Server)) *httptest.Server {
-	ln, err := h.Listen("tcp", address)
-	require.NoError(h.t, err)
-	answer := func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }
-	server := &httptest.Server{Listener: ln, Config: &http.Server{Handler: http.HandlerFunc(answer)}}
+// serveHTTP answers requests until the test ends, or until the returned server is closed.
+func (h *host) serveHTTP(address string, answer http.HandlerFunc, start func(*httptest.Server)) *httptest.Server {
+	server := &httptest.Server{Listener: h.ListenForTest(h.t, "tcp", address), Config: &http.Server{Handler: answer}}
 	start(server)
 	h.t.Cleanup(server.Close)
 	return server
+}
+
+// serveStatus is serveHTTP for a server that answers each request with a status.
+func (h *host) serveStatus(address string, code int, start func(*httptest.Server)) *httptest.Server {
+	return h.serveHTTP(address, func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }, start)
 }
 
 // awaitDoctor waits until doctor's status and the alert for unhealthy servers both say that there is a fault, or none.
 func (s *site) awaitDoctor(service string, wantsFault bool) {
 	s.t.Helper()
 	await(s.t, fmt.Sprint("doctor finds a fault: ", wantsFault), func() (string, bool) {
-		alerts := 0
-		for _, h := range s.hosts {
-			alerts += h.readMetric(`carom_service_fault{service="` + service + `"}`)
-		}
+		alerts := s.sumMetric(`carom_service_fault{service="` + service + `"}`)
 		out, status := s.host(2).carom("doctor")
 		return out, (status != 0) == wantsFault && (alerts > 0) == wantsFault
 	})
@@ -202,9 +199,7 @@ func TestBalancePeersAtVirtualAddress(t *testing.T) {
 	h.follow("systemctl reload carom")
 	configure("addrs: [10.2.0.52], balance_peers: yes")
 	h.follow("systemctl reload carom")
-	await(t, "the log warns of the new address", func() (string, bool) {
-		return h.router.Output(), strings.Contains(h.router.Output(), warning+"10.2.0.52")
-	})
+	h.awaitLog(warning + "10.2.0.52")
 	require.Equal(t, 1, strings.Count(h.router.Output(), warning+"10.2.0.51"), "the start warns, and a reload does not repeat that")
 }
 

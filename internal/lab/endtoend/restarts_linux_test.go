@@ -20,14 +20,13 @@ import (
 )
 
 const (
-	bothAddrs = `addrs: [198.51.100.@, "2001:db8:1::@"]`
 	// withSessions has a persistent service of each protocol, and an ordinary one on ordinaryPort.
-	withSessions = "[{name: web, port: 80, policy: rr, persistence: 5m, " + bothAddrs + "}, " +
-		"{name: game, protocol: udp, port: 80, policy: rr, persistence: 5m, " + bothAddrs + "}, " +
+	withSessions = "[{name: web, port: 80, policy: rr, persistence: 5m, " + bothFamilies + "}, " +
+		"{name: game, protocol: udp, port: 80, policy: rr, persistence: 5m, " + bothFamilies + "}, " +
 		"{name: plain, port: 81, policy: rr}]"
 	ordinaryPort = 81
 	// withGame has a UDP service whose check notices nothing.
-	withGame = "[{name: web, port: 80}, {name: game, protocol: udp, port: [80, 82], policy: rr, check: /bin/true, " + bothAddrs + "}]"
+	withGame = "[{name: web, port: 80}, {name: game, protocol: udp, port: [80, 82], policy: rr, check: /bin/true, " + bothFamilies + "}]"
 )
 
 // In these situations an operator restarts a router or a server, or changes the services.
@@ -45,19 +44,17 @@ var restartSituations = []situation{
 		},
 	},
 	{
-		name: "reboot-during-restart", noNAT: true, warns: []string{logtest.Outage}, play: rebootWhileRouterIsAway,
+		name: "reboot-during-restart", noNAT: true, warns: []string{logtest.Outage}, play: rebootWhileRouterIsAway, services: withGame,
 		arrange: func(s *site) {
 			s.addClients()
-			s.configureAll("services", withGame)
 			s.configureAll("takeover", "no")
 			s.host(1).config["pin"] = `""` // so that it loses its records
 		},
 	},
 	{
-		name: "udp-refused-by-peer", noNAT: true, warns: []string{logtest.ServerDown, "ejected"},
+		name: "udp-refused-by-peer", noNAT: true, warns: []string{logtest.ServerDown, "ejected"}, services: withGame,
 		arrange: func(s *site) {
 			s.addClients()
-			s.configureAll("services", withGame)
 			s.host(1).config["weight"] = "0"
 			s.host(2).listen = ""
 		},
@@ -178,34 +175,27 @@ func (s *site) askAll(questions []question) (servers []string) {
 // many clients each host serves.
 func (s *site) keepHosts(questions []question, event func()) (served map[string]int) {
 	s.t.Helper()
-	served = make(map[string]int)
 	first := s.askAll(questions)
-	for _, server := range first {
-		served[server]++
-	}
 
 	during, end := context.WithCancel(s.t.Context())
 	defer end()
 	slowest := make([]time.Duration, len(questions))
-	result := make(chan error, 1)
-	go func() {
-		result <- lab.InParallel(len(questions), func(i int) error {
-			for isLast := false; !isLast; {
-				isLast = !cadence.Sleep(during, time.Duration(150+3*i)*time.Millisecond)
-				began := time.Now()
-				if server, err := questions[i](); err != nil || server != first[i] {
-					return fmt.Errorf("client %d of %s got %q at %s: %v", i, first[i], server, time.Now().Format(time.StampMilli), err)
-				}
-				slowest[i] = max(slowest[i], time.Since(began))
+	wait := startInParallel(len(questions), func(i int) error {
+		for isLast := false; !isLast; {
+			isLast = !cadence.Sleep(during, time.Duration(150+3*i)*time.Millisecond)
+			began := time.Now()
+			if server, err := questions[i](); err != nil || server != first[i] {
+				return fmt.Errorf("client %d of %s got %q at %s: %v", i, first[i], server, time.Now().Format(time.StampMilli), err)
 			}
-			return nil
-		})
-	}()
+			slowest[i] = max(slowest[i], time.Since(began))
+		}
+		return nil
+	})
 	event()
 	end()
-	require.NoError(s.t, <-result)
+	require.NoError(s.t, wait())
 	s.t.Logf("the slowest client has waited %v", slices.Max(slowest).Round(10*time.Millisecond))
-	return served
+	return countEach(first)
 }
 
 // requireServedAtOnce requires that a host itself accepts a client's first SYN. Call it only while no router
@@ -266,10 +256,7 @@ func (h *host) reload() {
 func restartWithBoundClients(s *site) {
 	h1 := s.host(1)
 	questions := s.revisitsByName(visitorsOf(h1, "tcp", "udp"))
-	for _, ask := range questions {
-		_, err := ask()
-		require.NoError(s.t, err)
-	}
+	s.askAll(questions)
 	s.awaitBindings(len(questions)) // The policy is rr, so the other hosts cannot guess them.
 	for _, signal := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
 		served := s.keepHosts(questions, func() { s.restartRouter(h1, signal) })
@@ -336,8 +323,7 @@ func waitForNothing(s *site) {
 		return
 	}
 	pristine := h1.describeKernel()
-	h1.router = h1.spawnRouter()
-	require.True(s.t, h1.router.awaitStart(s.t))
+	h1.startRouter()
 	await(s.t, "the first router has started", func() (string, bool) {
 		require.NoError(s.t, s.dialAs(0, kind{"tcp", h1.Addr4()}, 80).closeByServer())
 		return "", h1.readMetric("carom_router_restartable") == 1
@@ -389,15 +375,12 @@ func addAndRemoveGame(s *site) {
 	s.host(2).config["services"] = without
 	s.host(2).reload()
 	late := s.sessions(visitors, 80)
-	answered := make(chan error, 1)
-	go func() {
-		answered <- lab.InParallel(len(late), func(i int) error {
-			_, err := late[i]()
-			return err
-		})
-	}()
+	awaitAnswers := startInParallel(len(late), func(i int) error {
+		_, err := late[i]()
+		return err
+	})
 	h1.shell("sleep .1; nft delete table inet deaf")
-	require.NoError(s.t, <-answered)
+	require.NoError(s.t, awaitAnswers())
 }
 
 // refuseDatagrams has no server at h2, and none anywhere on port 82. h1 would rather not serve.
@@ -455,7 +438,6 @@ func removeWhilePeerRefuses(s *site) {
 	h1.stopRouter(unix.SIGTERM)
 	h2.shell("nft 'table inet busy { chain input { type filter hook input priority 0; tcp dport 6080 reject with tcp reset; }; }'")
 	h2.shellInBackground("sleep 3; nft delete table inet busy; exec sleep 600")
-	out, status := h1.carom("remove", "--force")
-	require.Zero(s.t, status, out)
+	out := h1.mustCarom("remove", "--force")
 	require.NotContains(s.t, out, "no other host has been told")
 }

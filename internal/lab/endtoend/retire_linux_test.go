@@ -271,7 +271,7 @@ func (e *departure) requireReaches(h *host) {
 			require.NoError(e.t, c.closeByServer())
 			mac, err := e.speaker.Resolve(e.t.Context(), h.frontend)
 			require.NoError(e.t, err)
-			require.Equal(e.t, h.linkAddr(), mac)
+			require.Equal(e.t, h.MAC(e.t), mac)
 		}
 	}
 }

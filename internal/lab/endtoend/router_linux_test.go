@@ -131,8 +131,14 @@ func (h *host) carom(name string, arguments ...string) (output string, status in
 // mustCarom runs one of carom's commands, which must succeed, and returns its output.
 func (h *host) mustCarom(name string, arguments ...string) string {
 	h.t.Helper()
+	return h.requireStatus(0, name, arguments...)
+}
+
+// requireStatus is mustCarom for a command that must end with a certain exit status.
+func (h *host) requireStatus(want int, name string, arguments ...string) string {
+	h.t.Helper()
 	out, status := h.carom(name, arguments...)
-	require.Zero(h.t, status, out)
+	require.Equal(h.t, want, status, out)
 	return out
 }
 
@@ -280,6 +286,20 @@ func (h *host) stopRouter(by unix.Signal) {
 	h.router = nil
 }
 
+// signalRouter sends a signal to the host's router, if there is one.
+func (h *host) signalRouter(signal unix.Signal) {
+	if h.router != nil {
+		require.NoError(h.t, h.router.Signal(signal))
+	}
+}
+
+// cutOff ends a host as a power failure does.
+func (h *host) cutOff() {
+	require.NoError(h.t, h.router.Signal(unix.SIGSTOP)) // or the router would see its links go down, and warn
+	h.shell("ip link set group default down")
+	h.stopRouter(unix.SIGKILL)
+}
+
 // awaitLog waits until one of the routers has logged a text.
 func (s *site) awaitLog(text string) {
 	s.t.Helper()
@@ -288,13 +308,11 @@ func (s *site) awaitLog(text string) {
 	})
 }
 
-// failHost ends a host as a power failure does, and waits until a peer has taken over its address.
+// failHost cuts a host off, and waits until a peer has taken over its address.
 func (s *site) failHost(h *host) {
 	logtest.Expect(s.t, logtest.Outage)
 	s.t.Helper()
-	require.NoError(s.t, h.router.Signal(unix.SIGSTOP)) // or the router would see its links go down, and warn
-	h.shell("ip link set group default down")
-	h.stopRouter(unix.SIGKILL)
+	h.cutOff()
 	s.closeHeld(func(c *connection) bool { return c.server == h.Name() })
 	s.awaitLog("address-taken")
 }
@@ -349,12 +367,18 @@ func (h *host) readMetric(name string) int {
 	return int(h.readFraction(name))
 }
 
+// sumMetric returns the sum of a metric over all hosts.
+func (s *site) sumMetric(name string) (sum int) {
+	for _, h := range s.hosts {
+		sum += h.readMetric(name)
+	}
+	return sum
+}
+
 // readFraction is readMetric for a value that need not be a whole number.
 func (h *host) readFraction(name string) float64 {
 	h.t.Helper()
-	metrics := h.scrape()
-	match := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\d\S*)$`).FindStringSubmatch(metrics)
-	require.NotNil(h.t, match, metrics)
+	match := mustMatch(h.t, `(?m)^`+regexp.QuoteMeta(name)+` (\d\S*)$`, h.scrape())
 	value, err := strconv.ParseFloat(match[1], 64)
 	require.NoError(h.t, err)
 	return value

@@ -22,10 +22,9 @@ import (
 var serverSituations = []situation{
 	{
 		// nginx has its site at "listen ADDRESS:80", and a default site at "listen 80".
-		name: "nginx-listen-ip",
+		name: "nginx-listen-ip", services: webRoundRobin,
 		arrange: func(s *site) {
 			s.request = "GET /\r\n"
-			s.configureAll("services", webRoundRobin)
 			for _, h := range s.hosts {
 				h.startNginx(`server { listen 80 default_server; return 200 "default-site\n"; }
 					server { listen 198.51.100.@:80; return 200 "h@ $remote_addr:$remote_port\n"; }`)
@@ -38,9 +37,7 @@ var serverSituations = []situation{
 		name: "bound-with-nat-tcp",
 		arrange: func(s *site) {
 			s.shellOnAll("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; ip saddr 172.17.0.0/16 masquerade; }; }'")
-			for _, h := range s.hosts {
-				h.listen = h.fillIn("198.51.100.@:80")
-			}
+			s.listenAt("198.51.100.@:80")
 		},
 	},
 	{
@@ -88,9 +85,8 @@ var serverSituations = []situation{
 	},
 	{
 		// h1 has two addresses for a service, and h2 has one. So h1's second address has no counterpart.
-		name: "addrs-do-not-correspond", hosts: 2, manual: true,
+		name: "addrs-do-not-correspond", hosts: 2, manual: true, services: webRoundRobin,
 		arrange: func(s *site) {
-			s.configureAll("services", webRoundRobin)
 			s.host(1).shell("ip addr add 198.51.100.11/24 dev eth0")
 			s.host(1).config["services"] = "[{name: web, port: 80, policy: rr, addrs: [198.51.100.1, 198.51.100.11]}]"
 		},
@@ -124,6 +120,23 @@ func (h *host) awaitLine(command string, words ...string) {
 	})
 }
 
+// awaitLine is that of the host, but does nothing in the control.
+func (s *site) awaitLine(h *host, command string, words ...string) {
+	s.t.Helper()
+	if !s.control {
+		h.awaitLine(command, words...)
+	}
+}
+
+// awaitAbsence waits until one of carom's commands succeeds, and does not print a text.
+func (h *host) awaitAbsence(command, text string) {
+	h.t.Helper()
+	await(h.t, command+" no longer says "+text, func() (string, bool) {
+		out, status := h.carom(command)
+		return out, status == 0 && !strings.Contains(out, text)
+	})
+}
+
 // startNginx runs nginx in place of the host's server. An @ in the sites stands for the host's number.
 func (h *host) startNginx(sites string) {
 	nginx, path := skip.Without(h.t, "nginx"), filepath.Join(h.dir, "nginx.conf")
@@ -143,11 +156,8 @@ func greeting(server, client string) string { return server + " " + client + "\n
 // startServer serves TCP and UDP at an address until the test ends. It returns the listener for TCP.
 func (m machine) startServer(name, address string) net.Listener {
 	m.t.Helper()
-	ln, err := m.Listen("tcp", address)
-	require.NoError(m.t, err)
-	socket, err := m.ListenPacket("udp", address)
-	require.NoError(m.t, err)
-	m.serve(name, ln, socket)
+	ln := m.ListenForTest(m.t, "tcp", address)
+	m.serve(name, ln, m.ListenPacketForTest(m.t, "udp", address))
 	return ln
 }
 
@@ -159,9 +169,12 @@ func (s *site) startServersAt(address string) {
 }
 
 // omitServers leaves it to a situation to start the servers.
-func (s *site) omitServers() {
+func (s *site) omitServers() { s.listenAt("") }
+
+// listenAt sets the address of the servers that will start. An @ in it stands for the host's number.
+func (s *site) listenAt(address string) {
 	for _, h := range s.hosts {
-		h.listen = ""
+		h.listen = h.fillIn(address)
 	}
 }
 

@@ -2,12 +2,14 @@ package endtoend
 
 import (
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -105,9 +107,7 @@ func newLAN(t *testing.T, names ...string) *site {
 	s := &site{t: t, lab: lab.NewForTest(t), datapath: bpf}
 	skip.Without(t, "ip")
 	add := func(name string, number int) machine {
-		h, err := s.lab.AddHostWithPorts(name, port(lab.LAN, fmt.Sprintf("10.2.0.%d/24", number), fmt.Sprintf("fd02::%d/64", number)))
-		require.NoError(t, err)
-		return machine{h, t}
+		return addMachine(t, s.lab, name, port(lab.LAN, fmt.Sprintf("10.2.0.%d/24", number), fmt.Sprintf("fd02::%d/64", number)))
 	}
 	s.client = add("client", 101)
 	for i, name := range names {
@@ -121,6 +121,13 @@ func newLAN(t *testing.T, names ...string) *site {
 		s.hosts = append(s.hosts, h)
 	}
 	return s
+}
+
+// newPair makes a test parallel, and returns a site of newLAN with the hosts a and b.
+func newPair(t *testing.T) (s *site, a, b *host) {
+	t.Parallel()
+	s = newLAN(t, "a", "b")
+	return s, s.host(1), s.host(2)
 }
 
 const (
@@ -165,6 +172,8 @@ const (
 
 var datapaths = []string{bpf, userspace}
 
+var otherDatapath = map[string]string{bpf: userspace, userspace: bpf}
+
 // withoutBPF runs a command with the only capabilities that the datapath in user space needs.
 const withoutBPF = "setpriv --bounding-set=-all,+net_admin,+net_raw --inh-caps=-all"
 
@@ -187,11 +196,16 @@ func (s *site) addPrivateNetwork() {
 	}
 }
 
-// addNeighbour adds a machine that is on the hosts' network, but not in the cluster.
+// addMachine adds a machine that has no routes, and is not in the cluster.
+func addMachine(t *testing.T, l *lab.Lab, name string, ports ...lab.Port) machine {
+	h, err := l.AddHostWithPorts(name, ports...)
+	require.NoError(t, err)
+	return machine{h, t}
+}
+
+// addNeighbour adds a machine that is on the hosts' network.
 func (s *site) addNeighbour() machine {
-	h, err := s.lab.AddHostWithPorts("neighbour", port(lab.LAN, "198.51.100.200/24"))
-	require.NoError(s.t, err)
-	return machine{h, s.t}
+	return addMachine(s.t, s.lab, "neighbour", port(lab.LAN, "198.51.100.200/24"))
 }
 
 // useContainers puts each host's server into a container whose port is published as Docker does it.
@@ -224,6 +238,11 @@ func (s *site) configureAll(key, value string) {
 
 func (h *host) fillIn(text string) string {
 	return strings.ReplaceAll(text, "@", strconv.Itoa(h.number))
+}
+
+// dialWithin connects to TCP port 80 of an address, or gives up after a time.
+func (m machine) dialWithin(patience time.Duration, to netip.Addr) (net.Conn, error) {
+	return m.DialWith(m.t.Context(), &net.Dialer{Timeout: patience}, "tcp", netip.AddrPortFrom(to, 80).String())
 }
 
 // shell runs a script, which must succeed, and returns its output.
@@ -259,6 +278,13 @@ func await(t *testing.T, what string, try func() (output string, ok bool)) {
 		}
 		require.True(t, time.Now().Before(deadline), "waiting until %s:\n%s", what, output)
 	}
+}
+
+// startInParallel begins lab.InParallel, and returns a function that waits for its result.
+func startInParallel(n int, f func(i int) error) (wait func() error) {
+	result := make(chan error, 1)
+	go func() { result <- lab.InParallel(n, f) }()
+	return sync.OnceValue(func() error { return <-result })
 }
 
 // useBridges moves the address of each host to a bridge, of which eth0 is a port.

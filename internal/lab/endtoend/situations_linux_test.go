@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 	"time"
 
@@ -23,15 +22,17 @@ import (
 
 // A situation is something that users meet. Only its name is required.
 type situation struct {
-	name    string
-	hosts   int         // the default is 3
-	only    string      // the datapath, if the situation is about one; the default is both
-	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
-	manual  bool        // play starts the routers
-	heavy   bool        // it keeps the processors busy, or needs them in time, so it runs alone
-	warns   []string    // parts of the warnings that routers may log; any other fails the test
-	arrange func(*site) // prepares machines and configurations, before servers and routers start
-	play    func(*site) // what happens then; by default the client holds 30 connections to h1
+	name         string
+	hosts        int         // the default is 3
+	only         string      // the datapath, if the situation is about one; the default is both
+	noNAT        bool        // the machine nat only routes, so the kernel need not track connections
+	manual       bool        // play starts the routers
+	heavy        bool        // it keeps the processors busy, or needs them in time, so it runs alone
+	needsRouters bool        // play makes no sense without them, so the control only sets the site up
+	services     string      // those of all hosts, with @ for a host's number; the default is web at port 80
+	warns        []string    // parts of the warnings that routers may log; any other fails the test
+	arrange      func(*site) // prepares machines and configurations, before servers and routers start
+	play         func(*site) // what happens then; by default the client holds 30 connections to h1
 }
 
 var situations = []situation{
@@ -193,6 +194,9 @@ func (row situation) variant(name string) func(*testing.T) {
 			s.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
 		}
 		s.addBystanders()
+		if row.services != "" {
+			s.configureAll("services", row.services)
+		}
 		if row.arrange != nil {
 			row.arrange(s)
 		}
@@ -204,10 +208,10 @@ func (row situation) variant(name string) func(*testing.T) {
 		if !row.manual {
 			s.startRouters()
 		}
-		if row.play != nil {
-			row.play(s)
-		} else {
+		if row.play == nil {
 			holdConnections(s)
+		} else if !control || !row.needsRouters {
+			row.play(s)
 		}
 		s.exchangeOnAll()
 		s.stopRouters(unix.SIGTERM)
@@ -226,9 +230,7 @@ func holdConnections(s *site) { s.dialMany(s.host(1), 30, s.hold) }
 // restartUnderLoad stops and starts all routers, and then kills and starts them. Each host redirects to
 // the other before, and new connections are redirected again afterwards.
 func restartUnderLoad(s *site) {
-	for _, h := range s.hosts {
-		s.dialMany(h, 20, s.hold)
-	}
+	s.holdAtEach(20)
 	for _, signal := range []unix.Signal{unix.SIGTERM, unix.SIGKILL} {
 		s.underLoad(func() {
 			s.stopRouters(signal)
@@ -241,13 +243,9 @@ func restartUnderLoad(s *site) {
 
 // awaitNoFlows waits until the router, if there is one, has forgotten all connections.
 func (h *host) awaitNoFlows() {
-	if h.router == nil {
-		return
+	if h.router != nil {
+		h.awaitAbsence("flows", "web")
 	}
-	await(h.t, "no flow is left", func() (string, bool) {
-		out, status := h.carom("flows")
-		return out, status == 0 && !strings.Contains(out, "web")
-	})
 }
 
 // pinForeignMaps pins maps in the host's BPF file system, as other programs do.

@@ -18,9 +18,7 @@ var stateSituations = []situation{
 		// Many programs publish the host's first address outside 127/8, and network managers undo what they
 		// do not know. So a router changes nothing but its own interface.
 		name: "first-address", hosts: 2, manual: true,
-		arrange: func(s *site) {
-			s.configureAll("services", `[{name: web, port: 80, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
-		},
+		services: `[{name: web, port: 80, addrs: [198.51.100.@, "2001:db8:1::@"]}]`,
 		play: func(s *site) {
 			before := s.describeNetworks()
 			s.startRouters()
@@ -57,8 +55,7 @@ var stateSituations = []situation{
 				s.host(2).config["weight"] = "unreadable"
 			}
 			for _, h := range s.hosts {
-				out, status := h.carom("remove", "--force")
-				require.Zero(s.t, status, out)
+				h.mustCarom("remove", "--force")
 			}
 			require.Equal(s.t, before, s.describeKernels())
 		},
@@ -88,8 +85,7 @@ var stateSituations = []situation{
 			s.stopRouters(unix.SIGTERM)
 			s.closeHeld((*connection).isRedirected)
 			for _, h := range s.hosts {
-				out, status := h.carom("remove", "--force")
-				require.Zero(s.t, status, out)
+				h.mustCarom("remove", "--force")
 			}
 			require.Equal(s.t, before, s.describeKernels())
 		},

@@ -1,23 +1,20 @@
 package endtoend
 
 import (
-	"fmt"
 	"net/netip"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations h1 fails, and a peer takes over its addresses.
 var takeoverSituations = []situation{
 	{
-		name: "relayed-takeover", noNAT: true,
+		name: "relayed-takeover", noNAT: true, services: webOnBoth,
 		arrange: func(s *site) {
-			s.configureAll("services", webOnBoth)
 			s.configureAll("path", "tunnel-and-back")
 		},
 		play: func(s *site) { outliveEntryHost(s, s.host(1).Addr4(), s.host(1).Addr6()) },
@@ -35,18 +32,14 @@ var takeoverSituations = []situation{
 		},
 	},
 	{
-		name: "takeover-during-restart", noNAT: true, hosts: 4, play: failWhileRouterIsAway,
-		arrange: func(s *site) {
-			s.addClients()
-			s.configureAll("services", withGame)
-		},
+		name: "takeover-during-restart", noNAT: true, hosts: 4, play: failWhileRouterIsAway, services: withGame,
+		arrange: (*site).addClients,
 	},
 	{
 		// h2 notices a failure a little later than h3 does.
-		name: "sessions-move-once", heavy: true, noNAT: true, play: failServingHost,
+		name: "sessions-move-once", heavy: true, noNAT: true, play: failServingHost, services: withGame,
 		arrange: func(s *site) {
 			s.addClients()
-			s.configureAll("services", withGame)
 			s.host(2).config["period"] = "800ms"
 			s.host(2).config["takeover"] = "no"
 			s.host(3).config["weight"] = "0"
@@ -59,15 +52,7 @@ func outliveEntryHost(s *site, frontends ...netip.Addr) {
 	h1 := s.host(1)
 	holdAtEachPeer := func() {
 		for _, h1.frontend = range frontends {
-			servers := make(map[string]bool)
-			await(s.t, "both peers serve "+h1.frontend.String(), func() (string, bool) {
-				s.countRedirects(h1, 3, func(c *connection) error {
-					servers[c.server] = true
-					return s.hold(c)
-				})
-				haveBoth := servers["h2"] && servers["h3"]
-				return fmt.Sprint(servers), haveBoth || s.control
-			})
+			s.holdUntilServedBy(h1, "h2", "h3")
 		}
 		s.exchangeOnAll()
 	}
@@ -132,16 +117,13 @@ func failServingHost(s *site) {
 	}
 	sessions := s.sessionsAt(h2, h1)
 	successors := make([]string, len(sessions))
-	moved := make(chan error, 1)
-	go func() {
-		moved <- lab.InParallel(len(sessions), func(i int) (err error) {
-			for successors[i] = "h1"; successors[i] == "h1"; time.Sleep(50 * time.Millisecond) {
-				successors[i], err = sessions[i]()
-			}
-			return err
-		})
-	}()
+	awaitMoves := startInParallel(len(sessions), func(i int) (err error) {
+		for successors[i] = "h1"; successors[i] == "h1"; time.Sleep(50 * time.Millisecond) {
+			successors[i], err = sessions[i]()
+		}
+		return err
+	})
 	s.failHost(h1)
-	require.NoError(s.t, <-moved)
+	require.NoError(s.t, awaitMoves())
 	require.Equal(s.t, []string{"h2", "h2"}, successors)
 }

@@ -37,10 +37,9 @@ type terminal struct {
 
 // openTerminal adds a machine to the lab, with a home in the folder homes.
 func openTerminal(t *testing.T, l *lab.Lab, homes, name, addr string) *terminal {
-	h, err := l.AddHostWithPorts(name, port(lab.LAN, addr+"/24"))
-	require.NoError(t, err)
+	h := addMachine(t, l, name, port(lab.LAN, addr+"/24"))
 	require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("192.0.2.1")))
-	term := machine{h, t}.openShell(filepath.Join(homes, addr))
+	term := h.openShell(filepath.Join(homes, addr))
 	term.mustEnter(standIns)
 	return term
 }
@@ -108,17 +107,15 @@ func TestTutorial(t *testing.T) {
 	t.Parallel()
 	homes := t.TempDir()
 	l := lab.NewForTest(t)
-	_, err := l.AddHostWithPorts("gateway", port(lab.LAN, "192.0.2.1/24"))
-	require.NoError(t, err)
+	addMachine(t, l, "gateway", port(lab.LAN, "192.0.2.1/24"))
 	client := openTerminal(t, l, homes, "client", "192.0.2.9")
 	h1 := openTerminal(t, l, homes, "h1", "192.0.2.11")
 	h2 := openTerminal(t, l, homes, "h2", "192.0.2.12")
 	prompts := map[string][]*terminal{"client$": {client}, "h1#": {h1}, "both#": {h1, h2}}
 
-	text, err := os.ReadFile("../../../docs/TUTORIAL.md")
-	require.NoError(t, err)
+	text := readFile(t, "../../../docs/TUTORIAL.md")
 	// In a block, the lines after a command are its output, up to the next prompt or the end.
-	steps := regexp.MustCompile("(?m)^(\\w+[$#]) (.*)\n((?:[^`$#\n]+\n)*)").FindAllStringSubmatch(string(text), -1)
+	steps := regexp.MustCompile("(?m)^(\\w+[$#]) (.*)\n((?:[^`$#\n]+\n)*)").FindAllStringSubmatch(text, -1)
 	var answers []string // to the requests that have dialled h1
 	for _, step := range steps {
 		prompt, command, shown := step[1], step[2], step[3]

@@ -8,8 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
-
-	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // TestUpgrade replaces the routers one by one, and then rolls them back. Open connections, UDP sessions and bound clients
@@ -19,26 +17,19 @@ import (
 // Clients wait only for flow.MaxRestartTime. So they change their hosts on a machine that is too busy to let a new router
 // hear and probe its peers in that time.
 func TestUpgrade(t *testing.T) {
-	t.Parallel()
-	lab.Require(t)
 	upgrade := situation{
 		name: "upgrade", noNAT: true,
 		arrange: func(s *site) {
 			useSessions(s)
 			s.configureAll("services", strings.TrimSuffix(withSessions, "]")+
-				", {name: chat, protocol: udp, port: 81, policy: rr, "+bothAddrs+"}]")
+				", {name: chat, protocol: udp, port: 81, policy: rr, "+bothFamilies+"}]")
 			for _, h := range s.hosts {
 				h.program = os.Getenv("CAROM_PREVIOUS")
 			}
 		},
 		play: upgradeAll,
 	}
-	for _, datapath := range datapaths {
-		t.Run(datapath, func(t *testing.T) {
-			t.Parallel()
-			upgrade.runAs(t, datapath)
-		})
-	}
+	onBoth(t, upgrade.runAs)
 }
 
 func upgradeAll(s *site) {
