@@ -68,8 +68,7 @@ func TestStuckCallbacks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			logtest.Expect(t, tt.logs, logtest.ServerDown, logtest.Outage, logtest.Late)
-			w := newWorld(t, false, "a")
-			a := w.hosts["a"]
+			w, a := newLoneHost(t, false)
 			a.serve(t, port)
 			log := logtest.New(t, "a")
 			cfg := a.role("").config()

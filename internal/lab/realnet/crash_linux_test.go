@@ -13,16 +13,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// withChild makes a cluster of two in which a's node, a process of its own, sends
-// all connections to b. Both servers are in this process and outlive a's node.
-func withChild(t *testing.T) (w *world, a, b *host, process *launch.Child) {
-	t.Helper()
-	w, a, b = newServingPair(t, false)
-	b.open(t, b.role("").config())
-	process = a.start(t, a.role("b"))
-	return w, a, b, process
-}
-
 // kill ends a child with SIGKILL. The child must still run.
 func kill(t *testing.T, child *launch.Child) {
 	t.Helper()
@@ -31,12 +21,21 @@ func kill(t *testing.T, child *launch.Child) {
 }
 
 // A host whose router was killed serves at once, resets what was redirected through
-// it, and takes part again when the router is started again.
+// it, and takes part again when the router is started again. The peers' other connections continue.
 func TestKilledRouter(t *testing.T) {
 	t.Parallel()
-	w, a, b, process := withChild(t)
+	w := newWorld(t, false, "a", "b", "c")
+	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
+	for _, h := range w.hosts {
+		h.serve(t, port)
+	}
+	b.open(t, b.role("").config())
+	c.open(t, c.role("b").config())
+	process := a.start(t, a.role("b"))
 	redirected := servedBy(t, w.client, a.at(port), "b")
+	other := servedBy(t, w.client, c.at(port), "b")
 	require.NoError(t, redirected.echo())
+	require.Equal(t, 2, statusOf(b.node).Conns.Served, "what a peer has redirected counts at once")
 	beforeKill := dump(t, b.Host)
 	kill(t, process)
 
@@ -49,13 +48,14 @@ func TestKilledRouter(t *testing.T) {
 	} else {
 		require.NoError(t, redirected.echo(), "tc filters outlive their process, even with NoPin")
 	}
+	require.NoError(t, other.echo())
 
 	a.start(t, a.role("b"))
 	again := servedBy(t, w.client, a.at(port), "b")
 	require.NoError(t, again.echo())
 	require.NoError(t, fresh.echo(), "what the host served meanwhile goes on")
 	lab.RequireSame(t, beforeKill, dump(t, b.Host), "the peer did not have to change")
-	w.requireAsNew(t, redirected, fresh, again)
+	w.requireAsNew(t, redirected, other, fresh, again)
 }
 
 // requireReset requires that a connection is reset as soon as its client sends data.
@@ -81,8 +81,7 @@ func TestStartAfterKill(t *testing.T) {
 	w, a, b := newServingPair(t, false)
 	before := dump(t, a.Host)
 	b.open(t, b.role("").config())
-	pinned := a.role("b")
-	pinned.Pin = lab.PinDir(t)
+	pinned := a.pinnedRole(t, "b")
 	for range 2 {
 		kill(t, a.start(t, pinned))
 		require.NotEqual(t, before, dump(t, a.Host), "it had no time to undo anything")
@@ -97,7 +96,9 @@ func TestStartAfterKill(t *testing.T) {
 // While a router hangs, its host serves locally. When it resumes, it takes part again.
 func TestStoppedRouter(t *testing.T) {
 	t.Parallel()
-	w, a, _, process := withChild(t)
+	w, a, b := newServingPair(t, false)
+	b.open(t, b.role("").config())
+	process := a.start(t, a.role("b"))
 	require.NoError(t, process.Signal(unix.SIGSTOP))
 	var meanwhile []*conn
 	for _, when := range []string{"at once", "after that"} {

@@ -69,8 +69,7 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 			tt.lose(t, w, sockets)
 			awaitName(t, old, tt.to)
 			for range 10 {
-				c, err := w.client.DialContext(t.Context(), "udp", w.hosts["a"].at(onHost.datagram).String())
-				require.NoError(t, err)
+				c := w.client.DialForTest(t, "udp", w.hosts["a"].at(onHost.datagram).String())
 				awaitName(t, c, tt.to)
 				c.Close()
 			}

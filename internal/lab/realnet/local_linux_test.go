@@ -26,14 +26,12 @@ func (h *host) requireCount(t *testing.T, want int) {
 func TestLocalClientsDoNotCountAfterAReload(t *testing.T) {
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		const addedPort = 443
-		w := newWorld(t, false, "a")
-		a := w.hosts["a"]
+		w, a := newLoneHost(t, false)
 		both := a.Addrs()
 		for _, p := range []uint16{port, addedPort} {
 			a.serveAt(t, netip.AddrPortFrom(netip.IPv6Unspecified(), p))
 		}
-		cfg := a.role("").config()
-		cfg.Datapath = datapath
+		cfg := a.configOn(datapath, "")
 		cfg.Services[0].Addrs = both
 		a.open(t, cfg)
 		container, err := w.lab.AddContainer(a.Host, "container")
@@ -52,8 +50,7 @@ func TestLocalClientsDoNotCountAfterAReload(t *testing.T) {
 // The UDP sessions of a host and of its containers do not count, even if they have begun while no router ran.
 func TestLocalSessionsDoNotCountAfterARestart(t *testing.T) {
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
-		w := newWorld(t, false, "a")
-		a := w.hosts["a"]
+		w, a := newLoneHost(t, false)
 		container, err := w.lab.AddContainer(a.Host, "container")
 		require.NoError(t, err)
 		a.serveUDP(t, port)
@@ -73,8 +70,7 @@ func TestLocalSessionsDoNotCountAfterARestart(t *testing.T) {
 			}
 			talk()
 		}
-		cfg := a.role("").config()
-		cfg.Datapath = datapath
+		cfg := a.configOn(datapath, "")
 		cfg.Services[0].Proto = dpr.UDP
 		begin(a.Host, container)
 		a.open(t, cfg)

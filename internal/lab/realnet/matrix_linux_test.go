@@ -2,7 +2,6 @@ package realnet
 
 import (
 	"bytes"
-	"io"
 	"net"
 	"net/netip"
 	"sync"
@@ -183,8 +182,7 @@ func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
 // replyToDatagrams serves an address until the test ends, or until the returned socket is closed.
 func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []byte, from net.Addr) []byte) net.PacketConn {
 	t.Helper()
-	socket, err := h.ListenPacket("udp", at.String())
-	require.NoError(t, err)
+	socket := h.ListenPacketForTest(t, "udp", at.String())
 	var serving sync.WaitGroup
 	serving.Go(func() { lab.ServeDatagrams(socket, reply) })
 	t.Cleanup(serving.Wait)
@@ -195,11 +193,9 @@ func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []
 // echoes reports whether a datagram comes back from the address that it went to.
 func echoes(t *testing.T, from *lab.Host, to netip.AddrPort, size int64) bool {
 	t.Helper()
-	c, err := from.DialContext(t.Context(), "udp", to.String())
-	require.NoError(t, err)
+	c := from.DialForTest(t, "udp", to.String())
 	defer c.Close()
-	want, err := io.ReadAll(stream(size))
-	require.NoError(t, err)
+	want := randomBytes(size)
 	got := make([]byte, dpr.MaxPacket)
 	if _, err := c.Write(want); err != nil {
 		return false

@@ -24,8 +24,7 @@ func TestOpenRefuses(t *testing.T) {
 	if !ownProcess(t) { // another test's child would hold the closed TUN between fork and exec
 		return
 	}
-	w := newWorld(t, false, "a")
-	a := w.hosts["a"]
+	_, a := newLoneHost(t, false)
 	foreign := netip.MustParseAddr("192.0.2.1")
 	svc := func(change func(*node.Service)) func(*node.Config) {
 		return func(c *node.Config) { change(&c.Services[0]) }
@@ -76,15 +75,9 @@ func TestOpenRefuses(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			cfg := pinned.config()
 			cfg.Logger = slog.New(slog.DiscardHandler)
+			cfg.RequireRouter = true
 			c.change(&cfg)
-			var n *node.Node
-			err := a.Do(func() (err error) {
-				n, err = startRequired(cfg)
-				return err
-			})
-			if n != nil {
-				require.NoError(t, n.Close())
-			}
+			err := a.failToStart(cfg)
 			require.Error(t, err)
 			t.Log(err)
 			for _, word := range c.words {
@@ -99,8 +92,7 @@ func TestOpenRefuses(t *testing.T) {
 // If a capability is missing, Open names it. It needs no more than those.
 func TestOpenWithoutCapabilities(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, false, "a")
-	a := w.hosts["a"]
+	_, a := newLoneHost(t, false)
 	a.serve(t, port)
 	before := dump(t, a.Host)
 	// An ordinary user may not write settings, nor, on some systems, open /dev/net/tun.

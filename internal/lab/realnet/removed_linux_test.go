@@ -1,6 +1,7 @@
 package realnet
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -21,24 +22,18 @@ func TestRemovedServiceOutlastsARestart(t *testing.T) {
 			if !ownProcess(t) { // other tests' children would keep the stopped router's TUN open
 				return
 			}
-			w := newWorld(t, name == "BPF", "a", "b")
-			a, b := w.hosts["a"], w.hosts["b"]
-			configs := make(map[*host]node.Config)
-			for h, to := range map[*host]string{a: "b", b: ""} {
-				h.serve(t, port)
+			configs := make(map[*host]node.Config) // without the services that are removed
+			w, a, b := newRedirectingWorld(t, name == "BPF", func(h *host, cfg *node.Config) {
 				h.serve(t, removedPort)
 				h.nameDatagrams(t, udpPort)
-
-				r := h.role(to)
-				r.Pin = lab.PinDir(t)
-				configs[h] = r.config()
-				all := r.config()
-				all.Services = append(all.Services,
-					node.Service{Name: "removed", Port: removedPort, Policy: r.policy()},
-					node.Service{Name: "datagrams", Proto: dpr.UDP, Port: udpPort, Policy: r.policy()})
-				h.open(t, all)
-			}
-			w.await(t)
+				cfg.Pin = lab.PinDir(t)
+				cfg.NoPin = false
+				configs[h] = *cfg
+				policy := cfg.Services[0].Policy
+				cfg.Services = append(slices.Clone(cfg.Services),
+					node.Service{Name: "removed", Port: removedPort, Policy: policy},
+					node.Service{Name: "datagrams", Proto: dpr.UDP, Port: udpPort, Policy: policy})
+			})
 			kept := servedBy(t, w.client, a.at(port), "b")
 			remaining := servedBy(t, w.client, a.at(removedPort), "b")
 			session := w.openUDPFlow(t, a.at(udpPort), "b")

@@ -7,7 +7,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // openNamed starts a node with the default ID, on a thread whose hostname is name.
@@ -36,14 +35,10 @@ func TestRenamedHostKeepsItsConnections(t *testing.T) {
 	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
 		t.Run(string(datapath), func(t *testing.T) {
 			withControl(t, func(t *testing.T, fault bool) {
-				w := newWorld(t, false, "a", "b")
-				a, b := w.hosts["a"], w.hosts["b"]
-				a.serve(t, port)
+				w, a, b := newServingPair(t, false)
 				a.open(t, a.role("b").config())
-				r := b.role("")
-				r.Pin = lab.PinDir(t)
+				r := b.pinnedRole(t, "")
 				r.Datapath = datapath
-				b.serve(t, port)
 				b.openNamed(t, r.config(), "b")
 				w.await(t)
 				lasting := a.redirect(t, "b")

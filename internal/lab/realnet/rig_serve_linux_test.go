@@ -36,11 +36,17 @@ func stream(size int64) io.Reader {
 	return io.LimitReader(rand.NewChaCha8([32]byte{1, 2, 3}), size)
 }
 
+// randomBytes returns a whole stream.
+func randomBytes(size int64) []byte {
+	b, _ := io.ReadAll(stream(size)) // it never fails
+	return b
+}
+
 // A server serves a port of a host.
 type server struct {
 	listener net.Listener
 	stalled  atomic.Int64 // the longest stall of an upload, in ns
-	wg       sync.WaitGroup
+	close    func()       // ends the server and its connections
 
 	mu    sync.Mutex
 	conns map[net.Conn]bool // those that are open
@@ -60,39 +66,22 @@ func (h *host) serve(t *testing.T, port uint16) *server {
 // serveAt starts a server at an address of the host, until the test ends.
 func (h *host) serveAt(t *testing.T, at netip.AddrPort) *server {
 	t.Helper()
-	ln, err := h.Listen("tcp", at.String())
-	require.NoError(t, err)
-	s := &server{listener: ln, conns: make(map[net.Conn]bool)}
-	s.wg.Go(func() { s.run(h.Name()) })
-	t.Cleanup(s.close)
+	s := &server{listener: h.ListenForTest(t, "tcp", at.String()), conns: make(map[net.Conn]bool)}
+	s.close = lab.ServeForTest(context.Background(), t, s.listener, func(c net.Conn) { s.track(c, h.Name()) })
 	h.servers = append(h.servers, s)
 	return s
 }
 
-func (s *server) run(name string) {
-	for {
-		c, err := s.listener.Accept()
-		if err != nil {
-			return
-		}
-		s.mu.Lock()
-		s.conns[c] = true
-		s.mu.Unlock()
-		s.wg.Go(func() {
-			_ = s.serveConn(c, name)
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			delete(s.conns, c)
-			c.Close()
-		})
-	}
-}
-
-// close ends the server and its connections.
-func (s *server) close() {
-	s.listener.Close()
-	s.closeConns()
-	s.wg.Wait()
+// track serves a connection, and lists it for as long as it is open.
+func (s *server) track(c net.Conn, name string) {
+	s.mu.Lock()
+	s.conns[c] = true
+	s.mu.Unlock()
+	_ = s.serveConn(c, name)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.conns, c)
+	c.Close()
 }
 
 func (s *server) closeConns() {

@@ -32,8 +32,7 @@ func TestSmoke(t *testing.T) {
 			w.addHost(addIPv4Host("b", 2), false)
 			for _, h := range w.hosts {
 				h.serve(t, port)
-				cfg := h.role("b").config()
-				cfg.Datapath = datapath
+				cfg := h.configOn(datapath, "b")
 				cfg.Logger = logtest.New(t, h.Name()).Logger() // a starving host may warn of anything
 				h.open(t, cfg)
 			}

@@ -32,17 +32,11 @@ func (p *blocker) Write(b []byte) (int, error) {
 }
 
 func (p *blocker) Build(s *lb.Snapshot) lb.Picker {
-	return blockingPicker{dprtest.SendTo("b").Build(s), p}
-}
-
-type blockingPicker struct {
-	lb.Picker
-	blocker *blocker
-}
-
-func (p blockingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	p.blocker.block()
-	return p.Picker.Pick(f, now)
+	picker := dprtest.SendTo("b").Build(s)
+	return lb.PickerFunc(func(f lb.Flow, now time.Duration) lb.Choice {
+		p.block()
+		return picker.Pick(f, now)
+	})
 }
 
 // If a router is stuck in its program's code, the kernel serves new connections, and redirected ones go on.
