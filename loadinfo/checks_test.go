@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -43,9 +42,7 @@ func joinChecked(t *testing.T, addr string, cfg loadinfo.Config, check health.Ch
 // joinAlone returns a host without peers.
 func joinAlone(t *testing.T, check health.Check, schedule health.Schedule) *host {
 	t.Helper()
-	skip.RealClock(t)
-	t.Parallel()
-	addrs := loopbackAddrs(t, 1)
+	addrs := beginCluster(t, 1)
 	return joinChecked(t, addrs[0], loadinfo.Config{Peers: addrs}, check, schedule)
 }
 
@@ -80,9 +77,7 @@ func TestPeersFollowACheck(t *testing.T) {
 
 // With the flag lb.Unhealthy, a host that joins again would lose its UDP flows.
 func TestUncheckedHostGetsNoClientsAndKeepsItsFlows(t *testing.T) {
-	skip.RealClock(t)
-	t.Parallel()
-	addrs := loopbackAddrs(t, 3)
+	addrs := beginCluster(t, 3)
 	cfg := loadinfo.Config{Peers: addrs}
 	decided := make(chan struct{})
 	hosts := []*host{join(t, addrs[0], cfg)}
@@ -129,9 +124,7 @@ func TestVerdictEndsNoDrain(t *testing.T) {
 }
 
 func TestServersThatHangAreExcludedEvenIfMostDo(t *testing.T) {
-	skip.RealClock(t)
-	t.Parallel()
-	addrs := loopbackAddrs(t, 3)
+	addrs := beginCluster(t, 3)
 	var servers [3]server
 	var hosts []*host
 	for i, addr := range addrs {

@@ -207,19 +207,23 @@ func TestClose(t *testing.T) {
 	require.ErrorIs(t, err, os.ErrClosed)
 }
 
-func TestOpenRefusesAddresses(t *testing.T) {
+func TestOpenRefuses(t *testing.T) {
 	a, _ := pair(t, "127.0.0.1", Config{})
 	taken := a.conn.(*net.UDPConn).LocalAddr().(*net.UDPAddr).AddrPort()
+	valid := []string{keyOne}
 	for _, tc := range []struct {
 		addr netip.AddrPort
+		keys []string
 		says string
 	}{
-		{netip.AddrPort{}, "give one unicast address"},
-		{netip.MustParseAddrPort("0.0.0.0:6080"), "give one unicast address"},
-		{netip.MustParseAddrPort("[fe80::1%lo]:6080"), "give one unicast address"},
-		{taken, "another process"},
+		{netip.AddrPort{}, valid, "give one unicast address"},
+		{netip.MustParseAddrPort("0.0.0.0:6080"), valid, "give one unicast address"},
+		{netip.MustParseAddrPort("[fe80::1%lo]:6080"), valid, "give one unicast address"},
+		{taken, valid, "another process"},
+		{server4, nil, "Keys is empty"},
+		{server4, []string{keyOne, "short"}, "Keys[1] has 5 bytes"},
 	} {
-		_, err := Open(Config{Keys: []string{keyOne}, Addr: tc.addr})
+		_, err := Open(Config{Keys: tc.keys, Addr: tc.addr})
 		require.ErrorContains(t, err, tc.says)
 	}
 }

@@ -129,16 +129,6 @@ func TestCookieIsBoundToItsAddresses(t *testing.T) {
 	}
 }
 
-func TestKeys(t *testing.T) {
-	for says, keys := range map[string][]string{
-		"Keys is empty":       nil,
-		"Keys[1] has 5 bytes": {keyOne, "short"},
-	} {
-		_, err := Open(Config{Addr: server4, Keys: keys})
-		require.ErrorContains(t, err, says)
-	}
-}
-
 func TestReasonsHaveNames(t *testing.T) {
 	require.Len(t, new(Uplink).Stats().Dropped, int(numReasons)-1)
 	require.NotContains(t, new(Uplink).Stats().Dropped, "")

@@ -2,7 +2,6 @@ package cluster_test
 
 import (
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -23,8 +22,7 @@ func TestUnanswered(t *testing.T) {
 		{name: "a host has no router", silent: only(1), isOn: true, hasState: cluster.Dead},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := newHarness(time.Second)
-			b.run(10)
+			b := newSettledHarness()
 			b.step(0, cluster.Event{Kind: cluster.Verify, Peer: "b", Report: &reports.Report{ID: "b", Incarnation: 1}, OK: true}) // it pins nothing
 			require.False(t, b.out.Peer("b").Unanswered)
 

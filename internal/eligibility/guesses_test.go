@@ -18,15 +18,8 @@ func withPaths(hosts []Host) []Host {
 }
 
 // avoided returns an x for each host that a guess keeps all redirects away from, and a dot for the others.
-func avoided(hosts []Host) (s string) {
-	for _, a := range HeedGuesses(hosts, Evaluate(hosts, false)) {
-		if a.IsTotal {
-			s += "x"
-		} else {
-			s += "."
-		}
-	}
-	return s
+func avoided(hosts []Host) string {
+	return marks(HeedGuesses(hosts, Evaluate(hosts, false)), func(a *Avoidance) bool { return a.IsTotal })
 }
 
 func TestGuessIsHeededOnlyWhileAnotherHostCanServe(t *testing.T) {

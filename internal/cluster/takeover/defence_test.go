@@ -14,7 +14,6 @@ import (
 )
 
 func TestHostDefendsOnlyTheAddrsThatAreItsAlone(t *testing.T) {
-	type addrs = []netip.Addr
 	sole := netip.MustParseAddr("2001:db8::1")
 	shared := netip.MustParseAddr("192.0.2.100")
 	lost := netip.MustParseAddr("192.0.2.101")

@@ -66,8 +66,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	require.NoError(t, err)
 	open := func() (*Proxy, error) { return Open(Config{Interface: "eth0"}) }
 	require.NoError(t, h.Do(func() error { return lab.ExhaustDescriptors(open) }))
-	var s *Proxy
-	require.NoError(t, h.Do(func() (err error) { s, err = open(); return err }))
+	s := lab.CallOn(t, h, open)
 	for to, want := range map[string]string{"10.1.0.9": "10.1.0.1", "10.2.0.9": "10.2.0.1", "10.3.0.9": "10.1.0.1"} {
 		from, err := s.sourceAddr(netip.MustParseAddr(to))
 		require.NoError(t, err)

@@ -85,23 +85,15 @@ func (w world) awaitNeighbour(a netip.Addr, at *lab.Host) {
 
 // send sends a datagram from the client.
 func (w world) send(to netip.Addr) {
-	c, err := w.client.DialContext(w.Context(), "udp", netip.AddrPortFrom(to, 9).String())
-	require.NoError(w, err)
-	defer c.Close()
-	_, err = c.Write([]byte("x"))
+	c := w.client.DialForTest(w, "udp", netip.AddrPortFrom(to, 9).String())
+	_, err := c.Write([]byte("x"))
 	require.NoError(w, err)
 }
 
 // tap opens a packet socket on a host.
 func (w world) tap(h *lab.Host, protocol int) *packet.Conn {
-	var conn *packet.Conn
-	require.NoError(w, h.Do(func() error {
-		ifi, err := net.InterfaceByName("eth0")
-		if err == nil {
-			conn, err = packet.Listen(ifi, packet.Datagram, protocol, nil)
-		}
-		return err
-	}))
+	ifi := lab.CallOn(w, h, func() (*net.Interface, error) { return net.InterfaceByName("eth0") })
+	conn := lab.CallOn(w, h, func() (*packet.Conn, error) { return packet.Listen(ifi, packet.Datagram, protocol, nil) })
 	w.Cleanup(func() { conn.Close() })
 	require.NoError(w, conn.SetReadDeadline(time.Now().Add(limit)))
 	return conn
@@ -134,6 +126,15 @@ func (w world) awaitAnnounced(s *Proxy, a netip.Addr) {
 		defer s.mu.Unlock()
 		return s.entries[a].unsent == 0
 	}, limit, time.Millisecond)
+}
+
+// resolve returns the MAC address that a Proxy finds for an address.
+func (w world) resolve(s *Proxy, a netip.Addr) net.HardwareAddr {
+	ctx, cancel := context.WithTimeout(w.Context(), limit)
+	defer cancel()
+	mac, err := s.Resolve(ctx, a)
+	require.NoError(w, err)
+	return mac
 }
 
 // addAddr gives a host an address, which its kernel does not announce.
@@ -219,9 +220,7 @@ func TestNetworkAnswersForTheOwner(t *testing.T) {
 				}
 			}
 		}()
-		mac, err := s.Resolve(w.Context(), a)
-		require.NoError(w, err)
-		require.Equal(w, otherMAC, mac)
+		require.Equal(w, otherMAC, w.resolve(s, a))
 		require.False(w, s.IsAddrInUse(w.Context(), a))
 		require.False(w, s.IsAnsweredByNetwork(w.Context(), a))
 		w.setProxied(s, a)
@@ -266,13 +265,6 @@ func TestResolve(t *testing.T) {
 	w := newWorld(t)
 	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
 	free := []netip.Addr{netip.MustParseAddr("10.1.0.77"), netip.MustParseAddr("fd01::7:77"), netip.MustParseAddr("fd01::8:77")}
-	find := func(a netip.Addr) string {
-		ctx, cancel := context.WithTimeout(t.Context(), limit)
-		defer cancel()
-		mac, err := resolver.Resolve(ctx, a)
-		require.NoError(t, err)
-		return mac.String()
-	}
 	none := func(addrs ...netip.Addr) {
 		for _, a := range addrs {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -283,16 +275,16 @@ func TestResolve(t *testing.T) {
 		}
 	}
 	for _, a := range w.owner.Addrs() {
-		require.Equal(t, w.owner.MAC(w).String(), find(a))
+		require.Equal(t, w.owner.MAC(w), w.resolve(resolver, a))
 	}
 	none(free...)
 	require.NoError(t, s.SetProxied(free))
 	for _, a := range free {
-		require.Equal(t, w.standby.MAC(w).String(), find(a))
+		require.Equal(t, w.standby.MAC(w), w.resolve(resolver, a))
 	}
 	require.NoError(t, s.SetProxied(free[:2])) // the second and the third have the same group
 	none(free[2])
-	find(free[1])
+	w.resolve(resolver, free[1])
 	require.NoError(t, s.Close())
 	none(free...)
 }
@@ -391,16 +383,12 @@ func TestOneFamily(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, h.SetSysctl("net.ipv6.conf.eth0.disable_ipv6", "1"))
 	s := w.runProxy(h)
-	mac, err := s.Resolve(t.Context(), w.owner.Addr4())
-	require.NoError(t, err)
-	require.Equal(t, w.owner.MAC(w), mac)
+	require.Equal(t, w.owner.MAC(w), w.resolve(s, w.owner.Addr4()))
 	_, err = s.Resolve(t.Context(), w.owner.Addr6())
 	require.ErrorContains(t, err, "no IPv6 address")
 	a := netip.MustParseAddr("10.1.0.77")
 	require.NoError(t, s.SetProxied([]netip.Addr{a}))
-	mac, err = w.runProxy(w.client).Resolve(t.Context(), a)
-	require.NoError(t, err)
-	require.Equal(t, h.MAC(w), mac)
+	require.Equal(t, h.MAC(w), w.resolve(w.runProxy(w.client), a))
 }
 
 func TestErrors(t *testing.T) {
@@ -413,9 +401,7 @@ func TestErrors(t *testing.T) {
 	good := netip.MustParseAddr("10.1.0.77")
 	err = s.SetProxied([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
 	require.ErrorContains(t, err, "proxy 224.0.0.1: it must be a unicast address")
-	mac, err := w.runProxy(w.client).Resolve(t.Context(), good)
-	require.NoError(t, err)
-	require.Equal(t, w.standby.MAC(w), mac)
+	require.Equal(t, w.standby.MAC(w), w.resolve(w.runProxy(w.client), good))
 }
 
 // The groups of proxied addresses are joined only while they are needed, and Run ends with the interface.
@@ -457,10 +443,7 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	w.addAddr(w.owner, netip.MustParseAddr("fd01::9")) // otherwise the search for the owner would take 3 s
 	w.setProxied(s)
 	require.Eventually(t, func() bool { return !taps() }, limit, 10*time.Millisecond)
-	ctx, cancel := context.WithTimeout(t.Context(), limit)
-	defer cancel()
-	_, err := s.Resolve(ctx, w.owner.Addr6())
-	require.NoError(t, err)
+	w.resolve(s, w.owner.Addr6())
 	require.False(t, taps())
 	require.Contains(t, w.standby.ReadProcNet(w, "raw6"), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }

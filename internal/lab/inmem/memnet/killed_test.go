@@ -67,6 +67,17 @@ func (c *busyConn) run() error {
 	return nil
 }
 
+// requireRounds requires that the connection completes some more rounds.
+func (c *busyConn) requireRounds() {
+	for range 3 {
+		select {
+		case <-c.rounds:
+		case err := <-c.failed:
+			require.NoError(c.t, err)
+		}
+	}
+}
+
 // A host drops off the network during transfers. Connections are reset if it was their serving host or
 // their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
@@ -96,13 +107,7 @@ func TestKilledHost(t *testing.T) {
 		p.await("c has counted them", func() bool { return statusOf(p.c.node).Aborted == uint64(len(entered)) })
 		require.Zero(t, statusOf(p.a.node).Aborted)
 		for _, c := range others {
-			for range 3 {
-				select {
-				case <-c.rounds:
-				case err := <-c.failed:
-					require.NoError(t, err)
-				}
-			}
+			c.requireRounds()
 		}
 	})
 }
@@ -122,13 +127,7 @@ func TestHostThatGetsNoReports(t *testing.T) {
 		}
 		p.network.SetFilter(nil)
 		p.await("b hears them again", func() bool { return isolated.knows("a") && isolated.knows("c") })
-		for range 3 {
-			select {
-			case <-c.rounds:
-			case err := <-c.failed:
-				require.NoError(t, err)
-			}
-		}
+		c.requireRounds()
 		require.Zero(t, statusOf(isolated.node).Aborted)
 	})
 }

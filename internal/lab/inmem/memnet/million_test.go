@@ -167,6 +167,16 @@ func runTestbed(t *testing.T, configure func(*machine, *node.Config), scenario f
 	return log
 }
 
+// openAtEach opens n sessions at each machine.
+func (c *testbed) openAtEach(n int) {
+	for range n {
+		for _, m := range c.machines {
+			c.open(m, 'e')
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
 // Each table has 50 entries. A standby would have to add the 10 flows that the owner redirects to the third host.
 func TestAStandbyWarnsBeforeItLacksRoom(t *testing.T) {
 	for name, tt := range map[string]struct {
@@ -184,12 +194,7 @@ func TestAStandbyWarnsBeforeItLacksRoom(t *testing.T) {
 				cfg.NoTakeover = tt.noTakeover
 				cfg.Services[0].Policy = new(policies.RoundRobin)
 			}, func(c *testbed) {
-				for range 30 {
-					for _, m := range c.machines {
-						c.open(m, 'e')
-					}
-					time.Sleep(10 * time.Millisecond)
-				}
+				c.openAtEach(30)
 				time.Sleep(5 * time.Second)
 			})
 			require.Equal(t, tt.warns, strings.Contains(log, "max_flows"), log)
@@ -243,12 +248,7 @@ func TestAHandBackWarnsOfNoLackOfRoom(t *testing.T) {
 		cfg.MaxFlows = 88
 		cfg.Services[0].Policy = new(policies.RoundRobin)
 	}, func(c *testbed) {
-		for range 30 {
-			for _, m := range c.machines {
-				c.open(m, 'e')
-			}
-			time.Sleep(10 * time.Millisecond)
-		}
+		c.openAtEach(30)
 		restore := c.begin(&event{Kind: linkLost}, c.machines[0])
 		time.Sleep(8 * time.Second)
 		c.standby()

@@ -1,8 +1,8 @@
 package memnet
 
 import (
+	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -17,25 +17,17 @@ import (
 // Clients dial three hosts in turn, between two reports. Only load notices tell a host that the others are as busy.
 func TestEvenClientsAreNotShuffled(t *testing.T) {
 	redirects := func(policy lb.Policy) (redirected int) {
-		synctest.Test(t, func(t *testing.T) {
-			c := newTestbed(t, 3)
-			for _, m := range c.machines {
-				m.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Policy = policy }
-			}
-			c.run(func() {
-				<-time.After(5 * time.Second)
-				for i := range 21 {
-					s := c.open(c.machines[i%3], 'e')
-					<-time.After(5 * time.Millisecond)
-					s.mu.Lock()
-					require.NotNil(t, s.by)
-					if s.by != s.entry {
-						redirected++
-					}
-					s.mu.Unlock()
+		unserved := 0
+		runTestbed(t, func(_ *machine, cfg *node.Config) { cfg.Services[0].Policy = policy }, func(c *testbed) {
+			for _, entry := range slices.Repeat(c.machines, 7) {
+				if server := c.findServer(entry, 5*time.Millisecond); server == nil {
+					unserved++
+				} else if server != entry {
+					redirected++
 				}
-			})
+			}
 		})
+		require.Zero(t, unserved)
 		return redirected
 	}
 	require.Zero(t, redirects(nil))
@@ -68,11 +60,7 @@ func TestRareClientsGetAHostEach(t *testing.T) {
 				}
 				served := map[*machine]bool{}
 				for range clients {
-					s := c.open(c.machines[0], 'e')
-					<-time.After(4 * time.Second)
-					s.mu.Lock()
-					served[s.by] = true
-					s.mu.Unlock()
+					served[c.findServer(c.machines[0], 4*time.Second)] = true
 				}
 				require.False(t, served[nil], "a client was not served")
 				require.Equal(t, tt.isEven, len(served) == clients, "%d hosts serve", len(served))
@@ -92,24 +80,15 @@ func TestProgramsReportTheirLoad(t *testing.T) {
 		},
 	} {
 		served := func(percents ...int) (second, third int) {
-			synctest.Test(t, func(t *testing.T) {
-				c := newTestbed(t, 3)
-				c.configure = func(m *machine, cfg *node.Config) {
-					cfg.Services[0].Policy = nil
-					report(cfg, percents[m.number])
+			runTestbed(t, func(m *machine, cfg *node.Config) {
+				cfg.Services[0].Policy = nil
+				report(cfg, percents[m.number])
+			}, func(c *testbed) {
+				by := map[*machine]int{}
+				for range 12 {
+					by[c.findServer(c.machines[0], 5*time.Millisecond)]++
 				}
-				c.run(func() {
-					<-time.After(5 * time.Second)
-					by := map[*machine]int{}
-					for range 12 {
-						s := c.open(c.machines[0], 'e')
-						<-time.After(5 * time.Millisecond)
-						s.mu.Lock()
-						by[s.by]++
-						s.mu.Unlock()
-					}
-					second, third = by[c.machines[1]], by[c.machines[2]]
-				})
+				second, third = by[c.machines[1]], by[c.machines[2]]
 			})
 			return second, third
 		}

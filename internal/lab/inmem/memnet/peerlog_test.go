@@ -1,6 +1,7 @@
 package memnet
 
 import (
+	"context"
 	"regexp"
 	"slices"
 	"strings"
@@ -70,73 +71,67 @@ func (c *testbed) takeHostEvents(on string) (list []string) {
 
 // Programs can send requests over the control channel, which identifies the sender.
 func TestCall(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c, response, errs := newTestbed(t, 3), "", make(map[string]error)
-		c.run(func() {
-			<-time.After(5 * time.Second)
-			for _, name := range []string{"a", "b", "x"} {
-				errs[name] = c.machines[0].node.Call(t.Context(), name, "/greet", nil, &response)
-			}
-			errs["else"] = c.machines[0].node.Call(t.Context(), "b", "/else", nil, nil)
-		})
-		require.NoError(t, errs["b"])
-		require.Equal(t, "b greets a", response)
-		require.ErrorContains(t, errs["a"], `no other host is called "a"`)
-		require.ErrorContains(t, errs["x"], `no other host is called "x"`)
-		require.ErrorContains(t, errs["else"], "greet only")
+	var response string
+	errs := make(map[string]error)
+	runTestbed(t, nil, func(c *testbed) {
+		for _, name := range []string{"a", "b", "x"} {
+			errs[name] = c.machines[0].node.Call(context.Background(), name, "/greet", nil, &response)
+		}
+		errs["else"] = c.machines[0].node.Call(context.Background(), "b", "/else", nil, nil)
 	})
+	require.NoError(t, errs["b"])
+	require.Equal(t, "b greets a", response)
+	require.ErrorContains(t, errs["a"], `no other host is called "a"`)
+	require.ErrorContains(t, errs["x"], `no other host is called "x"`)
+	require.ErrorContains(t, errs["else"], "greet only")
 }
 
 // The entry host and the serving host compute the same hash for a connection. Together they list all
 // connections.
 func TestConnections(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(t, 3)
-		known := make(map[string][]dpr.Flow)
-		var sessions []*session
-		var routers []inspect.Source
-		c.run(func() {
-			<-time.After(5 * time.Second)
-			for range 10 {
-				c.dial()
-			}
-			<-time.After(2 * time.Second)
-			sessions = c.sessions
-			for _, m := range c.machines {
-				router, err := access.Inspector(m.node).Source()
-				must(err)
-				routers = append(routers, router)
-				flows, err := m.node.Flows()
-				must(err)
-				known[m.name()] = slices.Collect(flows)
-			}
-		})
-		served, redirected := make(map[uint64]string), make(map[uint64]string)
-		for name, flows := range known {
-			for _, f := range flows {
-				require.Equal(t, "web", f.Service)
-				hash := routers[0].HashFlow(f.Proto, f.FlowKey).Conn
-				require.Equal(t, hash, routers[2].HashFlow(f.Proto, f.FlowKey).Conn)
-				of, who := redirected, f.Peer
-				if who == "" {
-					of, who = served, name
-				}
-				require.NotContains(t, of, hash)
-				of[hash] = who
-			}
+	known := make(map[string][]dpr.Flow)
+	var sessions []*session
+	var routers []inspect.Source
+	runTestbed(t, nil, func(c *testbed) {
+		for range 10 {
+			c.dial()
 		}
-		require.Len(t, served, len(sessions))
-		require.NotEmpty(t, redirected)
-		for hash, peer := range redirected {
-			require.Equal(t, peer, served[hash])
+		<-time.After(2 * time.Second)
+		sessions = c.sessions
+		for _, m := range c.machines {
+			router, err := access.Inspector(m.node).Source()
+			must(err)
+			routers = append(routers, router)
+			flows, err := m.node.Flows()
+			must(err)
+			known[m.name()] = slices.Collect(flows)
 		}
-		right := make(map[string]int)
-		for _, s := range sessions {
-			right[s.by.name()]++
-		}
-		for _, name := range served {
-			right[name]--
-		}
-		require.Equal(t, map[string]int{"a": 0, "b": 0, "c": 0}, right)
 	})
+	served, redirected := make(map[uint64]string), make(map[uint64]string)
+	for name, flows := range known {
+		for _, f := range flows {
+			require.Equal(t, "web", f.Service)
+			hash := routers[0].HashFlow(f.Proto, f.FlowKey).Conn
+			require.Equal(t, hash, routers[2].HashFlow(f.Proto, f.FlowKey).Conn)
+			of, who := redirected, f.Peer
+			if who == "" {
+				of, who = served, name
+			}
+			require.NotContains(t, of, hash)
+			of[hash] = who
+		}
+	}
+	require.Len(t, served, len(sessions))
+	require.NotEmpty(t, redirected)
+	for hash, peer := range redirected {
+		require.Equal(t, peer, served[hash])
+	}
+	right := make(map[string]int)
+	for _, s := range sessions {
+		right[s.by.name()]++
+	}
+	for _, name := range served {
+		right[name]--
+	}
+	require.Equal(t, map[string]int{"a": 0, "b": 0, "c": 0}, right)
 }

@@ -250,6 +250,15 @@ func (c *testbed) open(m *machine, kind byte) *session {
 	return s
 }
 
+// findServer opens a session at a machine, and returns who serves it after a time, or nil.
+func (c *testbed) findServer(entry *machine, after time.Duration) *machine {
+	s := c.open(entry, 'e')
+	time.Sleep(after)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.by
+}
+
 func (s *session) end() { s.stop(); <-s.ended }
 
 func (s *session) run(ctx context.Context) error {

@@ -195,48 +195,47 @@ func TestBackupWaitsOnlyForRestarts(t *testing.T) {
 	})
 }
 
-// A database has one writer, also while the router of the backup that serves is restarted.
-func TestServingBackupKeepsItsTurn(t *testing.T) {
+// runWithServingBackup drains a, the only ordinary host, so that the first backup b serves. It returns the result of a
+// scenario, and the log.
+func runWithServingBackup(t *testing.T, scenario func(c *testbed, b *machine) map[string]string) (served map[string]string, log string) {
 	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(t, 3)
-		ordinary, serving := c.machines[0], c.machines[1]
 		c.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Backup = []string{"b", "c"} }
-		var served map[string]string
 		c.run(func() {
-			ordinary.node.Drain(node.StopServing)
+			c.machines[0].node.Drain(node.StopServing)
 			<-time.After(3 * time.Second)
-			served = c.dialDuring(c.machines, func() {
-				serving.stopRouter()
-				<-time.After(time.Second)
-				serving.startRouter()
-				<-time.After(3 * time.Second)
-			})
+			served = scenario(c, c.machines[1])
 		})
-		require.Equal(t, map[string]string{"a": "b", "b": "b", "c": "b"}, served, c.log.text.String())
+		log = c.log.text.String()
 	})
+	return served, log
+}
+
+// A database has one writer, also while the router of the backup that serves is restarted.
+func TestServingBackupKeepsItsTurn(t *testing.T) {
+	served, log := runWithServingBackup(t, func(c *testbed, b *machine) map[string]string {
+		return c.dialDuring(c.machines, func() {
+			b.stopRouter()
+			<-time.After(time.Second)
+			b.startRouter()
+			<-time.After(3 * time.Second)
+		})
+	})
+	require.Equal(t, map[string]string{"a": "b", "b": "b", "c": "b"}, served, log)
 }
 
 // A SYN that the serving backup does not answer at once must not end at the drained ordinary host, which it has dialled.
 func TestSilentBackupKeepsItsTurn(t *testing.T) {
-	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
-	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(t, 3)
-		ordinary, serving := c.machines[0], c.machines[1]
-		c.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Backup = []string{"b", "c"} }
-		var served map[string]string
-		c.run(func() {
-			ordinary.node.Drain(node.StopServing)
-			<-time.After(3 * time.Second)
-			served = c.dialDuring([]*machine{ordinary}, func() {
-				// Some SYNs are lost, and so are their first repetitions.
-				c.fault.Store(&event{Kind: clientsLost, Host: serving.number})
-				<-time.After(1400 * time.Millisecond)
-				c.fault.Store(nil)
-			})
+	served, log := runWithServingBackup(t, func(c *testbed, b *machine) map[string]string {
+		return c.dialDuring(c.machines[:1], func() {
+			// Some SYNs are lost, and so are their first repetitions.
+			c.fault.Store(&event{Kind: clientsLost, Host: b.number})
+			<-time.After(1400 * time.Millisecond)
+			c.fault.Store(nil)
 		})
-		require.Equal(t, map[string]string{"a": "b"}, served, c.log.text.String())
 	})
+	require.Equal(t, map[string]string{"a": "b"}, served, log)
 }
 
 // In a rolling restart, b's router stops when a's new router has only just heard of b. The load table gives up such a

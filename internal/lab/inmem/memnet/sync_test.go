@@ -1,6 +1,7 @@
 package memnet
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -36,11 +37,7 @@ func (c *testbed) servedBy(entry *machine, servers ...*machine) {
 			if try == 100 {
 				panic(m.name() + " gets no connection:\n" + c.log.text.String())
 			}
-			s := c.open(entry, 'e')
-			<-time.After(10 * time.Millisecond)
-			s.mu.Lock()
-			has[s.by] = true
-			s.mu.Unlock()
+			has[c.findServer(entry, 10*time.Millisecond)] = true
 		}
 	}
 }
@@ -54,10 +51,8 @@ func (m *machine) isStandby() bool {
 
 // standby returns the machine that has taken over another's address.
 func (c *testbed) standby() *machine {
-	for _, m := range c.machines {
-		if m.isStandby() {
-			return m
-		}
+	if i := slices.IndexFunc(c.machines, (*machine).isStandby); i >= 0 {
+		return c.machines[i]
 	}
 	panic("nobody has taken over:\n" + c.log.text.String())
 }
