@@ -32,6 +32,7 @@ func TestGuard(t *testing.T) {
 	a.shell("ip addr add 10.2.0.1/24 dev eth0; ip addr add fd02::1/64 dev eth0 nodad")
 	a.startServer("a", a.listen)
 
+	require.NoError(t, before.SetWriteDeadline(time.Now().Add(waitLimit))) // that of the greeting may have passed
 	_, err = before.Write([]byte("hello"))
 	require.NoError(t, err)
 	after := s.mustDial(a) // a reset would have come before
