@@ -19,7 +19,7 @@
 //
 // The lab, the faults and all clusters need Linux and permission to create network namespaces.
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
-// writes all samples. -web takes about 45 minutes, or five with -short, and -out keeps its picture.
+// writes all samples. -web takes about 45 minutes, and -out keeps its picture.
 // Without further flags, -lab takes an hour, -links 25 minutes, and -policy eight.
 //
 // In -faults, 75 % of the connections dial the first host. Long connections are echo sessions, downloads, uploads, and
@@ -119,7 +119,7 @@ func parseOptions() *options {
 		}
 		return nil
 	})
-	flag.BoolVar(&o.short, "short", false, "run fewer faults or web clusters, with fewer connections and in less time")
+	flag.BoolVar(&o.short, "short", false, "run fewer faults, with fewer connections and in less time")
 	flag.StringVar(&o.json, "json", "", "write the report as JSON to this file")
 	flag.Parse()
 	if o.policy {

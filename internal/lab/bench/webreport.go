@@ -42,13 +42,13 @@ type evaluation struct {
 	Studies []webStudy
 }
 
-func newEvaluation(studies []webStudy, short bool) *evaluation {
-	r := newReport("web")
-	command := "go run ./internal/lab/bench -web"
-	if short {
-		command += " -short"
+func newEvaluation(studies []webStudy) *evaluation {
+	return &evaluation{
+		Command: "go run ./internal/lab/bench -web",
+		Date:    time.Now().UTC().Format(time.DateOnly),
+		Machine: thisMachine(),
+		Studies: studies,
 	}
-	return &evaluation{Command: command, Date: r.Time[:len(time.DateOnly)], Machine: r.Machine, Studies: studies}
 }
 
 // save writes the evaluation to a file, if a name is given.

@@ -23,7 +23,7 @@ func runWeb(ctx context.Context, o *options) error {
 		}
 		return e.write(os.Stdout, o.out)
 	}
-	studies, err := readStudies(o.scenarios, o.short)
+	studies, err := readStudies(o.scenarios)
 	if err != nil {
 		return err
 	}
@@ -37,7 +37,6 @@ func runWeb(ctx context.Context, o *options) error {
 	if err := errors.Join(os.MkdirAll(filepath.Clean(o.out), 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
 		return err
 	}
-	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
 	for i := range studies {
 		if err := studies[i].simulate(ctx); err != nil {
 			return err
@@ -46,26 +45,11 @@ func runWeb(ctx context.Context, o *options) error {
 			return err
 		}
 		// A later study may fail, and must not take the earlier results with it.
-		if err := newEvaluation(studies[:i+1], o.short).save(o.json); err != nil {
+		if err := newEvaluation(studies[:i+1]).save(o.json); err != nil {
 			return err
 		}
 	}
-	return newEvaluation(studies, o.short).write(os.Stdout, o.out)
-}
-
-// estimateDuration returns about how long the studies take to measure.
-func estimateDuration(studies []webStudy) (sum time.Duration) {
-	for _, s := range studies {
-		for _, c := range s.Cells {
-			length := realTime(toDuration(c.Scenario.Length))
-			if runsAtOnce(c.Scenario) {
-				sum += time.Duration(len(c.Seeds)) * (length + betweenRuns)
-			} else if !isSimulatedOnly(c.Scenario) {
-				sum += time.Duration(len(c.Seeds)*(len(balancersFor(c.Scenario))-1)+1) * (length + betweenRuns)
-			}
-		}
-	}
-	return sum
+	return newEvaluation(studies).write(os.Stdout, o.out)
 }
 
 // betweenRuns is how long a cluster has to become idle, and clients to start.

@@ -28,24 +28,18 @@ func TestInvalidScenarios(t *testing.T) {
 	} {
 		file := filepath.Join(t.TempDir(), "bad.json")
 		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
-		_, err := readStudies(file, false)
+		_, err := readStudies(file)
 		require.ErrorContains(t, err, says)
 		require.ErrorContains(t, err, file)
 	}
-	_, err := readStudies("nowhere/*.json", false)
+	_, err := readStudies("nowhere/*.json")
 	require.ErrorContains(t, err, "nowhere")
 }
 
 // TestEvaluation prints the report of the scenarios in the tree, as if a real cluster had
 // given the simulator's results.
 func TestEvaluation(t *testing.T) {
-	for _, short := range []bool{false, true} {
-		t.Run(fmt.Sprint("short=", short), func(t *testing.T) { testEvaluation(t, short) })
-	}
-}
-
-func testEvaluation(t *testing.T, short bool) {
-	studies, err := readStudies("../../../examples/simulate/scenarios/web-*.json", short)
+	studies, err := readStudies("../../../examples/simulate/scenarios/web-*.json")
 	require.NoError(t, err)
 	for i := range studies {
 		for _, c := range studies[i].Cells {
@@ -63,7 +57,7 @@ func testEvaluation(t *testing.T, short bool) {
 	}
 	out := t.TempDir()
 	saved := filepath.Join(out, "saved.json")
-	require.NoError(t, newEvaluation(studies, short).save(saved))
+	require.NoError(t, newEvaluation(studies).save(saved))
 	e, err := readEvaluation(saved)
 	require.NoError(t, err)
 	var b strings.Builder
@@ -96,14 +90,14 @@ func testEvaluation(t *testing.T, short bool) {
 func TestPartsOfAnEvaluationAreJoined(t *testing.T) {
 	dir := t.TempDir()
 	measure := func(only string) ([]webStudy, error) {
-		studies, err := readStudies("../../../examples/simulate/scenarios/web-*.json", false)
+		studies, err := readStudies("../../../examples/simulate/scenarios/web-*.json")
 		require.NoError(t, err)
 		return selectCells(studies, only, 3)
 	}
 	for i, only := range []string{"Reload, HTTP/1", "Reload, HTTP/2|^8 hosts, one"} {
 		studies, err := measure(only)
 		require.NoError(t, err)
-		require.NoError(t, newEvaluation(studies, false).save(filepath.Join(dir, fmt.Sprint(i))))
+		require.NoError(t, newEvaluation(studies).save(filepath.Join(dir, fmt.Sprint(i))))
 	}
 	e, err := readEvaluation(filepath.Join(dir, "*"))
 	require.NoError(t, err)
@@ -121,7 +115,7 @@ func TestPartsOfAnEvaluationAreJoined(t *testing.T) {
 
 	again, err := measure("Reload, HTTP/2")
 	require.NoError(t, err)
-	require.NoError(t, newEvaluation(again, false).save(filepath.Join(dir, "again")))
+	require.NoError(t, newEvaluation(again).save(filepath.Join(dir, "again")))
 	_, err = readEvaluation(filepath.Join(dir, "*"))
 	require.ErrorContains(t, err, fmt.Sprintf(`both %s and %s have the row "Reload, HTTP/2"`, filepath.Join(dir, "1"), filepath.Join(dir, "again")))
 }
