@@ -37,13 +37,6 @@ type webCluster struct {
 	balancer string // the variant of carom that the routers run
 }
 
-// routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
-// built again.
-func routerSettings(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Download, sc.Userspace, sc.Protocol,
-		sc.Sites, sc.RoundTrip)
-}
-
 // newWebCluster returns when all routers can redirect. They are set up for a balancer, such as byTUN.
 // After an error nothing is left behind.
 func newWebCluster(ctx context.Context, sc sim.Scenario, balancer string) (*webCluster, error) {

@@ -37,12 +37,11 @@ func runWeb(ctx context.Context, o *options) error {
 	if err := errors.Join(os.MkdirAll(filepath.Clean(o.out), 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
 		return err
 	}
-	for i := range studies {
-		if err := studies[i].simulate(ctx); err != nil {
-			return err
-		}
-		if err := studies[i].measure(ctx); err != nil {
-			return err
+	for i, s := range studies {
+		for _, c := range s.Cells {
+			if err := c.measure(ctx); err != nil {
+				return fmt.Errorf("%s: %w", s.label(c), err)
+			}
 		}
 		// A later study may fail, and must not take the earlier results with it.
 		if err := newEvaluation(studies[:i+1]).save(o.json); err != nil {
@@ -55,18 +54,7 @@ func runWeb(ctx context.Context, o *options) error {
 // betweenRuns is how long a cluster has to become idle, and clients to start.
 const betweenRuns = 500 * time.Millisecond
 
-// simulate simulates the scenarios with each balancer.
-func (s *webStudy) simulate(ctx context.Context) error {
-	for _, c := range s.Cells {
-		for _, seed := range c.Seeds {
-			if err := c.simulate(ctx, seed); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
+// simulate simulates the scenario with each balancer.
 func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 	for _, w := range balancersFor(c.Scenario) {
 		sc := c.Scenario
@@ -86,83 +74,53 @@ func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 	return err
 }
 
-// measure runs the scenarios on real clusters. Consecutive ones with the same router settings share a cluster.
-func (s *webStudy) measure(ctx context.Context) error {
-	for from := 0; from < len(s.Cells); {
-		to := from + 1
-		for to < len(s.Cells) && routerSettings(s.Cells[to].Scenario) == routerSettings(s.Cells[from].Scenario) {
-			to++
-		}
-		if err := measureCells(ctx, s.Name, s.Cells[from:to]); err != nil {
+// measure simulates the scenario with each seed, and then runs it on real clusters. The balancers that take turns share
+// the cluster of carom, unless they need other routers.
+func (c *webCell) measure(ctx context.Context) (err error) {
+	for _, seed := range c.Seeds {
+		if err := c.simulate(ctx, seed); err != nil {
 			return err
 		}
-		from = to
 	}
-	return nil
-}
-
-func measureCells(ctx context.Context, name string, cells []*webCell) (err error) {
-	if isSimulatedOnly(cells[0].Scenario) {
+	if isSimulatedOnly(c.Scenario) {
 		return nil
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if runsAtOnce(cells[0].Scenario) {
-		return measureAtOnce(ctx, name, cells)
-	}
-	c, err := newWebCluster(ctx, cells[0].Scenario, byCarom)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, c.close()) }()
-	own := map[string]*webCluster{} // of the balancers that cannot share the cluster
-	if cells[0].Scenario.Userspace {
-		if own[byTUN], err = newWebCluster(ctx, cells[0].Scenario, byTUN); err != nil {
-			return err
+	order := balancersFor(c.Scenario)
+	clusters := map[string]*webCluster{} // by balancer
+	for _, w := range order {
+		hasOwnCluster := runsAtOnce(c.Scenario) || w.name == byCarom || w.name == byTUN
+		if !hasOwnCluster {
+			continue
 		}
-		defer func() { err = errors.Join(err, own[byTUN].close()) }()
-	}
-	order := balancersFor(cells[0].Scenario)
-	for _, cell := range cells {
-		for _, seed := range cell.Seeds {
-			for _, w := range order {
-				if w.name == byDNS && seed != cell.Seeds[0] {
-					continue // it is far from the others, and has no target
-				}
-				if err := cell.measureOnce(cmp.Or(own[w.name], c), seed, w.name); err != nil {
-					return fmt.Errorf("%s, %s: %w", name, w.name, err)
-				}
-			}
-			slices.Reverse(order)
-		}
-	}
-	return nil
-}
-
-// measureAtOnce gives each balancer a cluster of its own, and runs them at the same time.
-func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err error) {
-	list := balancersFor(cells[0].Scenario)
-	clusters := make([]*webCluster, len(list))
-	for i, w := range list {
-		sc := cells[0].Scenario
+		sc := c.Scenario
 		if w.name == byConns || w.name == byNoPrices {
 			w.adapt(&sc)
 		}
-		if clusters[i], err = newWebCluster(ctx, sc, w.name); err != nil {
+		if clusters[w.name], err = newWebCluster(ctx, sc, w.name); err != nil {
 			return err
 		}
-		defer func() { err = errors.Join(err, clusters[i].close()) }()
+		defer func() { err = errors.Join(err, clusters[w.name].close()) }()
 	}
-	for _, cell := range cells {
-		for _, seed := range cell.Seeds {
-			if err := lab.InParallel(len(list), func(i int) error {
-				if err := cell.measureOnce(clusters[i], seed, list[i].name); err != nil {
-					return fmt.Errorf("%s, %s: %w", name, list[i].name, err)
-				}
-				return nil
-			}); err != nil {
-				return err
-			}
+	for _, seed := range c.Seeds {
+		if err := c.measureSeed(seed, order, clusters); err != nil {
+			return err
+		}
+		slices.Reverse(order)
+	}
+	return nil
+}
+
+// measureSeed runs the balancers at the same time, or else in their order.
+func (c *webCell) measureSeed(seed uint64, order []balancer, clusters map[string]*webCluster) error {
+	if runsAtOnce(c.Scenario) {
+		return lab.InParallel(len(order), func(i int) error { return c.measureOnce(clusters[order[i].name], seed, order[i].name) })
+	}
+	for _, w := range order {
+		if w.name == byDNS && seed != c.Seeds[0] {
+			continue // it is far from the others, and has no target
+		}
+		if err := c.measureOnce(cmp.Or(clusters[w.name], clusters[byCarom]), seed, w.name); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -176,7 +134,7 @@ func (c *webCell) measureOnce(on *webCluster, seed uint64, balancer string) erro
 	sc.Seed = seed
 	r, spent, err := on.runScenario(sc, balancer)
 	if err != nil {
-		return err
+		return fmt.Errorf("%s: %w", balancer, err)
 	}
 	recording.Lock()
 	same := c.Simulated[balancer][len(c.Got[balancer])]
