@@ -4,8 +4,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/node/access"
-	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // unreachedLimit is a Service.MaxConnections that the measurements do not reach.
@@ -32,11 +30,6 @@ func limitedForwarders() []forwarder {
 
 // limitComparison says what a limit that is not reached costs a forwarder in new connections.
 func limitComparison(name string) comparison { return comparison{rowHTTPConn, withLimit(name), name} }
-
-// localHost chooses as the policy "stay" does. That one makes a dry run, which lifts the limit.
-type localHost struct{}
-
-func (localHost) Build(s *lb.Snapshot) lb.Picker { return policies.Stay{}.Build(s) }
 
 // keepsLimit reports whether a router has a limit in force.
 func keepsLimit(n *node.Node) bool {
