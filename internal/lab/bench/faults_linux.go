@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net"
-	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -186,17 +184,9 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 // openSessions starts n sessions, equally many of each kind.
 func (c *faultCluster) openSessions(n int) error {
 	for i := range n {
-		kind, port := sessionKinds[i%len(sessionKinds)], uint16(bulkPort)
-		if isHTTP(kind) {
-			port = httpPort
-		}
-		conn, err := c.client.DialContext(c.Context(), "tcp", netip.AddrPortFrom(c.frontendFor(i), port).String())
+		s, err := dialSession(c.Context(), c.client, c.frontendFor(i), sessionKinds[i%len(sessionKinds)])
 		if err != nil {
 			return err
-		}
-		s, err := newSession(conn.(*net.TCPConn), kind)
-		if err != nil {
-			return errors.Join(err, conn.Close())
 		}
 		c.sessions = append(c.sessions, s)
 		ctx, stop := context.WithCancel(context.Background())

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -67,21 +68,12 @@ func (w *testbed) runClient(r clientRole) (result clientResult, err error) {
 	return result, err
 }
 
-func (w *testbed) transfer(r clientRole) (gbits float64, sum clientResult, err error) {
-	sum, err = w.runClient(r)
-	if err == nil && sum.Broken > 0 {
-		err = fmt.Errorf("%d connections broke", sum.Broken)
-	}
-	if err != nil {
-		return 0, sum, err
-	}
-	return float64(sum.Bytes) * 8 / 1e9 / sum.Seconds, sum, nil
-}
+func (r clientResult) gigabits() float64 { return float64(r.Bytes) * 8 / 1e9 / r.Seconds }
 
 func measureTransfer(direction string) func(*testbed, float64) ([]float64, error) {
 	return func(w *testbed, seconds float64) ([]float64, error) {
-		gbits, _, err := w.transfer(clientRole{Action: direction, Conns: streams, Seconds: seconds})
-		return []float64{gbits}, err
+		sum, err := w.runClient(clientRole{Action: direction, Conns: streams, Seconds: seconds})
+		return []float64{sum.gigabits()}, err
 	}
 }
 
@@ -97,12 +89,12 @@ func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
 	if err != nil {
 		return nil, err
 	}
-	gbits, sum, err := w.transfer(clientRole{Action: "upload", Conns: streams, Seconds: seconds})
+	sum, err := w.runClient(clientRole{Action: "upload", Conns: streams, Seconds: seconds})
 	if err != nil {
 		return nil, err
 	}
 	after, err := machineCPU()
-	return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
+	return []float64{sum.gigabits(), (after - before) / (float64(sum.Bytes) / 1e9)}, err
 }
 
 // measureUDP sends as many datagrams as one core can, and counts how many arrive.
@@ -229,7 +221,8 @@ const idleConnections = 2000
 // measurePerConnection returns for each router what an idle connection adds to its BPF maps.
 func (w *testbed) measurePerConnection() (each []float64, err error) {
 	before := extract(pidsOf(w.processes), mapBytes)
-	client, err := w.Start(w.client, &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections})
+	to := slices.Repeat([]netip.Addr{w.target}, idleConnections)
+	client, err := w.Start(w.client, &parkingRole{From: w.client.Addr4(), To: to, Command: cmdQuietEcho})
 	if err != nil {
 		return nil, err
 	}

@@ -101,16 +101,7 @@ func (r *parkingRole) dial(to netip.Addr) (*session, error) {
 	// A port that bind has chosen is lost to the client's other addresses, too. So connect chooses it.
 	choosePortLate := lab.EnableOption(unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT)
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: r.From.AsSlice()}, Control: choosePortLate, KeepAlive: -1, Timeout: launch.StartTimeout}
-	conn, err := d.Dial("tcp", netip.AddrPortFrom(to, bulkPort).String())
-	if err != nil {
-		return nil, err
-	}
-	s, err := newSession(conn.(*net.TCPConn), r.Command)
-	if err != nil {
-		conn.Close()
-		return nil, err
-	}
-	return s, nil
+	return dialSession(context.Background(), &d, to, r.Command)
 }
 
 // holdAndCheck keeps a session silent until checking is done. When its turn comes, it exchanges data and closes the

@@ -83,16 +83,15 @@ func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error
 	ctx, cancel := context.WithTimeout(c.Context(), recoveryLimit)
 	defer cancel()
 	for len(open) < hosts && err == nil {
-		var conn net.Conn
-		if conn, err = c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.frontends[i], bulkPort).String()); err != nil {
+		var s *session
+		if s, err = dialSession(ctx, c.client, c.frontends[i], cmdEcho); err != nil {
 			break
 		}
-		var s *session
-		if s, err = newSession(conn.(*net.TCPConn), cmdEcho); err == nil && open[s.server] == nil {
-			open[s.server] = conn
+		if open[s.server] == nil {
+			open[s.server] = s.conn
 			continue
 		}
-		err = errors.Join(err, conn.Close(), c.Sleep(20*time.Millisecond))
+		err = errors.Join(s.conn.Close(), c.Sleep(20*time.Millisecond))
 	}
 	if err != nil {
 		err = fmt.Errorf("afterwards, connections to %s reach only %q: %w", c.Hosts[i].Name(), slices.Sorted(maps.Keys(open)), err)

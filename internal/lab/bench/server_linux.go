@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -12,7 +13,6 @@ import (
 	"net/http"
 	"os"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -58,43 +58,28 @@ type server struct {
 	parked    parkingLot
 }
 
+// Run leaves its sockets to the end of the process.
 func (r *serverRole) Run(ctx context.Context) error {
 	s := &server{serverRole: *r}
-	var closers []io.Closer
-	var wg sync.WaitGroup
-	handlers := map[int]func(net.Conn){httpPort: serveHTTP, bulkPort: s.serveBulk}
-	if r.Web != 0 {
-		delete(handlers, httpPort)
-		ln, err := net.Listen("tcp", fmt.Sprintf(":%d", r.Web))
-		if err != nil {
-			return err
-		}
-		closers = append(closers, ln)
-		wg.Go(func() { http.Serve(ln, http.HandlerFunc(s.serveWeb)) })
-	}
-	for port, handle := range handlers {
-		ln, err := net.Listen("tcp", fmt.Sprintf(":%d", port))
-		if err != nil {
-			return err
-		}
-		closers = append(closers, ln)
-		wg.Go(func() { acceptAll(ln, handle) })
-	}
-	udp, err := net.ListenPacket("udp", fmt.Sprintf(":%d", udpPort))
-	if err != nil {
+	web, webErr := net.Listen("tcp", fmt.Sprintf(":%d", cmp.Or(r.Web, httpPort)))
+	bulk, bulkErr := net.Listen("tcp", fmt.Sprintf(":%d", bulkPort))
+	udp, udpErr := net.ListenPacket("udp", fmt.Sprintf(":%d", udpPort))
+	if err := errors.Join(webErr, bulkErr, udpErr); err != nil {
 		return err
 	}
-	serveUDP := s.countDatagrams
-	if r.UDPSessions {
-		serveUDP = newUDPServer(r.Name).serve
+	if r.Web != 0 {
+		go http.Serve(web, http.HandlerFunc(s.serveWeb))
+	} else {
+		go acceptAll(web, serveHTTP)
 	}
-	wg.Go(func() { serveUDP(udp) })
+	go acceptAll(bulk, s.serveBulk)
+	if r.UDPSessions {
+		go newUDPServer(r.Name).serve(udp)
+	} else {
+		go s.countDatagrams(udp)
+	}
 	launch.Ready()
 	<-ctx.Done()
-	for _, c := range append(closers, udp) {
-		c.Close()
-	}
-	wg.Wait()
 	return nil
 }
 

@@ -45,18 +45,35 @@ func (s *session) frontend() netip.Addr {
 // sessionKinds are the commands of sessions, which are used in turn.
 var sessionKinds = []byte{cmdEcho, cmdSteadyUpload, cmdSteadyDownload, webRequests, webUpgrade}
 
-// newSession sends the command to the server and returns the session.
-func newSession(conn *net.TCPConn, cmd byte) (s *session, err error) {
-	s = &session{conn: conn, cmd: cmd, ended: make(chan struct{})}
+// A sessionDialer is a host of the lab, or a net.Dialer.
+type sessionDialer interface {
+	DialContext(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+// dialSession opens a connection, and sends the command to the server.
+func dialSession(ctx context.Context, from sessionDialer, to netip.Addr, cmd byte) (*session, error) {
+	port := uint16(bulkPort)
+	if isHTTP(cmd) {
+		port = httpPort
+	}
+	conn, err := from.DialContext(ctx, "tcp", netip.AddrPortFrom(to, port).String())
+	if err != nil {
+		return nil, err
+	}
+	s := &session{conn: conn.(*net.TCPConn), cmd: cmd, ended: make(chan struct{})}
 	conn.SetDeadline(time.Now().Add(launch.StartTimeout))
 	if isHTTP(cmd) {
 		s.server, err = s.request("/")
 	} else {
 		s.server, err = s.sendCommand()
 	}
+	if err != nil {
+		conn.Close()
+		return nil, err
+	}
 	conn.SetDeadline(time.Time{})
 	s.last = time.Now()
-	return s, err
+	return s, nil
 }
 
 // sendCommand sends the command and returns the name of the server.
