@@ -7,29 +7,14 @@ import (
 	"maps"
 	"net"
 	"net/netip"
-	"os"
-	"os/signal"
 	"slices"
-	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // recoveryLimit is how long each part of a cluster's recovery may take, once its connections have continued.
 const recoveryLimit = 90 * time.Second
-
-// reportSummariesOnSignal reports the router's summary regularly, from the first SIGUSR1 on. Before that it would
-// disturb the measurement.
-func reportSummariesOnSignal(ctx context.Context, n *node.Node) {
-	signalled := make(chan os.Signal, 1)
-	signal.Notify(signalled, syscall.SIGUSR1)
-	go func() {
-		<-signalled
-		launch.ReportEvery(ctx, pacePeriod, func() launch.Summary { return launch.Summarize(n, "tcp") })
-	}()
-}
 
 // checkRecovery returns an error unless the cluster is as good as new after an event. The sessions must have ended.
 func (c *faultCluster) checkRecovery() error {
@@ -37,9 +22,6 @@ func (c *faultCluster) checkRecovery() error {
 	for i, h := range c.Hosts {
 		if h != nil {
 			live = append(live, i)
-			if err := c.Routers[i].Signal(syscall.SIGUSR1); err != nil {
-				return err
-			}
 		}
 	}
 	if err := c.awaitSummaries(live, "considers all live hosts up", func(_ int, v launch.Summary) bool {
@@ -63,9 +45,11 @@ func (c *faultCluster) checkRecovery() error {
 func (c *faultCluster) checkRedirects(live []int) error {
 	responses := make(map[int]uint64)
 	for _, i := range live {
-		var before launch.Summary
-		c.Routers[i].LastReport(&before)
-		responses[i] = before.QueryResponses
+		before, err := c.order(i, orderReport)
+		if err != nil {
+			return err
+		}
+		responses[i] = before.Summary.QueryResponses
 		open, err := c.reachAll(i, len(live))
 		for _, conn := range open {
 			defer conn.Close()
@@ -103,9 +87,8 @@ func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error
 func (c *faultCluster) awaitSummaries(hosts []int, what string, isWanted func(int, launch.Summary) bool) error {
 	return c.Await(recoveryLimit, func() (errs error) {
 		for _, i := range hosts {
-			var v launch.Summary
-			if !c.Routers[i].LastReport(&v) || !isWanted(i, v) {
-				errs = errors.Join(errs, fmt.Errorf("%s never %s: %+v", c.Hosts[i].Name(), what, v))
+			if r, err := c.order(i, orderReport); err != nil || !isWanted(i, r.Summary) {
+				errs = errors.Join(errs, err, fmt.Errorf("%s never %s: %+v", c.Hosts[i].Name(), what, r.Summary))
 			}
 		}
 		return errs
