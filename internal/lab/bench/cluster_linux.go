@@ -89,6 +89,12 @@ func reportAddrs(hosts []*lab.Host) (list []netip.AddrPort) {
 	return list
 }
 
+// defaultRouter returns the role of the i-th host's router, with the default policy. It is ready when it reaches all peers.
+func (c *cluster) defaultRouter(i int) *nodeRole {
+	h := c.Hosts[i]
+	return &nodeRole{ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", AwaitPeers: true}
+}
+
 // callServer sends a command to a bulk server and returns the n bytes of its response.
 func (c *cluster) callServer(from *lab.Host, to netip.Addr, cmd byte, n int) ([]byte, error) {
 	const timeout = 5 * time.Second

@@ -104,7 +104,7 @@ func (f *farm) startServer(i int) error {
 
 func startCarom(f *farm) error {
 	role := func(i int) *nodeRole {
-		r := &nodeRole{ID: f.Hosts[i].Name(), Addr: f.Hosts[i].Addr4(), Peers: reportAddrs(f.Hosts), Policy: "least-connections", AwaitPeers: true}
+		r := f.defaultRouter(i)
 		if f.userspace {
 			r.Userspace = &userspaceRouter{Mode: dpr.L2}
 			if f.load.cloud {

@@ -75,7 +75,7 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	if err := c.addClutter(c.Hosts[0]); err != nil {
 		return err
 	}
-	if err := c.startRouters(); err != nil {
+	if err := c.startRouters(c.defaultRouter); err != nil {
 		return err
 	}
 	if err := c.Sleep(syncTime); err != nil {
@@ -146,6 +146,21 @@ func (c *idleCluster) serveNumber(h *lab.Host, number byte) error {
 	return nil
 }
 
+// dialHost dials a host from an address, which may be nil. It returns the connection, and the number of its server.
+func (c *idleCluster) dialHost(i int, from net.Addr) (_ *net.TCPConn, server int, err error) {
+	dialer := net.Dialer{Timeout: launch.StartTimeout, LocalAddr: from}
+	conn, err := c.client.DialWith(c.Context(), &dialer, "tcp", netip.AddrPortFrom(c.Hosts[i].Addr4(), httpPort).String())
+	if err != nil {
+		return nil, 0, err
+	}
+	conn.SetDeadline(time.Now().Add(launch.StartTimeout))
+	var number [1]byte
+	if _, err := io.ReadFull(conn, number[:]); err != nil {
+		return nil, 0, errors.Join(err, conn.Close())
+	}
+	return conn.(*net.TCPConn), int(number[0]), nil
+}
+
 // addNeighbours gives a host permanent entries for the others. All namespaces share one table, which has room
 // for only 1024 of other kinds.
 func addNeighbours(h *lab.Host, hosts int) error {
@@ -184,9 +199,9 @@ func (c *idleCluster) addClutter(h *lab.Host) error {
 }
 
 // startRouters starts all routers, and waits until each can redirect to all others.
-func (c *idleCluster) startRouters() error {
+func (c *idleCluster) startRouters(role func(i int) *nodeRole) error {
 	for i := range c.Hosts {
-		if err := c.startRouter(i); err != nil {
+		if err := c.StartRouter(i, role(i)); err != nil {
 			return err
 		}
 		// Loading the programs takes a moment of a whole core, and real hosts do not share theirs.
@@ -195,13 +210,6 @@ func (c *idleCluster) startRouters() error {
 		}
 	}
 	return c.AwaitReady(c.Routers...)
-}
-
-func (c *idleCluster) startRouter(i int) error {
-	h := c.Hosts[i]
-	return c.StartRouter(i, &nodeRole{
-		ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", AwaitPeers: true,
-	})
 }
 
 // awaitOpen waits until the i-th router has opened its port for reports.
@@ -222,7 +230,7 @@ func (c *idleCluster) restartLastRouter() (time.Duration, error) {
 		return 0, err
 	}
 	started := time.Now()
-	if err := c.startRouter(last); err != nil {
+	if err := c.StartRouter(last, c.defaultRouter(last)); err != nil {
 		return 0, err
 	}
 	if err := c.AwaitReady(c.Routers[last]); err != nil {
@@ -236,21 +244,14 @@ func (c *idleCluster) restartLastRouter() (time.Duration, error) {
 // number of the busiest host, divided by the mean.
 func (c *idleCluster) measureBalance() (float64, error) {
 	const each = 8
-	ctx, cancel := context.WithTimeout(c.Context(), launch.StartTimeout)
-	defer cancel()
 	served := make([]int, len(c.Hosts))
 	for range each * len(c.Hosts) {
-		conn, err := c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.Hosts[1].Addr4(), httpPort).String())
+		conn, server, err := c.dialHost(1, nil)
 		if err != nil {
 			return 0, err
 		}
 		c.sockets = append(c.sockets, conn)
-		var number [1]byte
-		conn.SetDeadline(time.Now().Add(launch.StartTimeout))
-		if _, err := io.ReadFull(conn, number[:]); err != nil {
-			return 0, err
-		}
-		served[number[0]]++
+		served[server]++
 	}
 	return float64(slices.Max(served)) / each, nil
 }
