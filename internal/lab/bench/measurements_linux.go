@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"syscall"
 	"time"
+
+	"github.com/vishvananda/netlink"
 )
 
 // A measurement runs in a testbed, and returns a value for each of its rows.
@@ -80,11 +82,10 @@ func measureTransfer(direction string) func(*testbed, float64) ([]float64, error
 // measureGigabit measures an upload over a link of 1 Gbit/s, and the processor time of the whole machine,
 // including client and server.
 func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
-	undo, err := w.limitRate(gigabit)
-	if err != nil {
-		return nil, err
+	defer func() { err = errors.Join(err, w.changeLimits((*netlink.Handle).QdiscDel)) }()
+	if err := w.changeLimits((*netlink.Handle).QdiscAdd); err != nil {
+		return nil, fmt.Errorf("tbf: %w", err)
 	}
-	defer func() { err = errors.Join(err, undo()) }()
 	before, err := machineCPU()
 	if err != nil {
 		return nil, err

@@ -233,13 +233,9 @@ func writeTable(b *bytes.Buffer, lines [][]string) {
 		}
 	}
 	for _, line := range slices.Insert(slices.Clone(lines), 1, rule) {
-		for i, field := range line {
-			pad := strings.Repeat(" ", widths[i]-utf8.RuneCountInString(field))
-			if i == 0 {
-				fmt.Fprintf(b, "| %s%s |", field, pad)
-			} else {
-				fmt.Fprintf(b, " %s%s |", pad, field)
-			}
+		fmt.Fprintf(b, "| %-*s |", widths[0], line[0])
+		for i := 1; i < len(line); i++ {
+			fmt.Fprintf(b, " %*s |", widths[i], line[i])
 		}
 		b.WriteByte('\n')
 	}

@@ -95,34 +95,21 @@ func (w *testbed) addGateway() error {
 	return nil
 }
 
-// limitRate limits what the client and the server send to a rate in bytes a second, as
-// a link would. It returns a function that removes the limit.
-func (w *testbed) limitRate(rate uint64) (undo func() error, err error) {
-	var undos []func() error
-	undo = func() error {
-		var errs []error
-		for _, u := range undos {
-			errs = append(errs, u())
-		}
-		return errors.Join(errs...)
-	}
+// changeLimits adds or deletes the qdiscs that limit what the client and the server send to a gigabit, as a link would.
+func (w *testbed) changeLimits(change func(*netlink.Handle, netlink.Qdisc) error) (errs error) {
 	for _, h := range []*lab.Host{w.client, w.serving} {
 		link, err := h.Netlink().LinkByName("eth0")
 		if err != nil {
-			return undo, errors.Join(err, undo())
+			return err
 		}
-		q := &netlink.Tbf{
+		errs = errors.Join(errs, change(h.Netlink(), &netlink.Tbf{
 			QdiscAttrs: netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Handle: netlink.MakeHandle(1, 0), Parent: netlink.HANDLE_ROOT},
-			Rate:       rate,
-			Buffer:     netlink.Xmittime(rate, tbfBurst),
+			Rate:       gigabit,
+			Buffer:     netlink.Xmittime(gigabit, tbfBurst),
 			Limit:      tbfLimit,
-		}
-		if err := h.Netlink().QdiscAdd(q); err != nil {
-			return undo, errors.Join(fmt.Errorf("tbf: %w", err), undo())
-		}
-		undos = append(undos, func() error { return h.Netlink().QdiscDel(q) })
+		}))
 	}
-	return undo, nil
+	return errs
 }
 
 const (

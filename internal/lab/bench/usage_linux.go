@@ -1,11 +1,8 @@
 package main
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
 	"os"
-	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -23,21 +20,11 @@ func machineCPU() (seconds float64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	line, _, _ := bytes.Cut(b, []byte("\n"))
-	fields := strings.Fields(string(line))
-	if len(fields) < 9 || fields[0] != "cpu" {
-		return 0, errors.New("/proc/stat: no line of all processors")
+	var user, nice, system, idle, diskWait, irq, softIRQ, stolen float64 // guest times are part of user time
+	if _, err := fmt.Sscanf(string(b), "cpu %f %f %f %f %f %f %f %f", &user, &nice, &system, &idle, &diskWait, &irq, &softIRQ, &stolen); err != nil {
+		return 0, fmt.Errorf("/proc/stat: %w", err)
 	}
-	for i, f := range fields[1:9] { // guest times are part of user time
-		n, err := strconv.ParseUint(f, 10, 64)
-		if err != nil {
-			return 0, fmt.Errorf("/proc/stat: %w", err)
-		}
-		if isIdle := i == 3 || i == 4; !isIdle { // the second is waiting for disks
-			seconds += float64(n) / ticksPerSecond
-		}
-	}
-	return seconds, nil
+	return (user + nice + system + irq + softIRQ + stolen) / ticksPerSecond, nil
 }
 
 func pidsOf(children []*launch.Child) (pids []int) {
