@@ -18,13 +18,12 @@ type conn struct {
 	isIdle   bool
 	server   int32
 	balancer int32
-	next     int32 // the next one in a queue
 
 	// The incarnations of both hosts when it began. Later ones do not know it.
 	serverIncarnation, balancerIncarnation uint32
 }
 
-// none ends a list of connections.
+// none is the index of no host.
 const none = -1
 
 // state is what a host can do.
@@ -52,8 +51,7 @@ type host struct {
 	lastCount   uint32           // the count in its last report
 	lastReport  time.Duration    // when that was
 	served      int32            // how many connections are being served
-	first       int32            // the queue of waiting connections
-	last        int32
+	backlog     []int32          // the connections that wait for a slot, oldest first
 
 	meter price.Meter // its times are real ones; see RealLifetime
 	begun uint64      // counts the connections that it has accepted
@@ -69,17 +67,6 @@ type host struct {
 	utilization float64 // the share of busy slots in its last report
 
 	share sharing
-}
-
-// enqueue appends a connection to the queue.
-func (h *host) enqueue(c *slab[conn], i int32) {
-	c.items[i].next = none
-	if h.first == none {
-		h.first = i
-	} else {
-		c.items[h.last].next = i
-	}
-	h.last = i
 }
 
 // addServed records that the number of connections being served changes at now.
@@ -104,13 +91,8 @@ func (h *host) takeUtilization(slots int, now time.Duration) float64 {
 type sharing struct {
 	done float64 // seconds of work
 	at   time.Duration
-	due  time.Duration // when the first one ends; other events are out of date
-	ends []end         // a binary heap
-}
-
-type end struct {
-	done float64
-	conn int32
+	due  time.Duration  // when the first one ends; other events are out of date
+	ends queue[float64] // the connections, by the value of done at which they end
 }
 
 // advance advances the clock to now.
@@ -121,35 +103,9 @@ func (s *sharing) advance(now time.Duration, speed float64) {
 	s.at = now
 }
 
-func (s *sharing) push(e end) {
-	s.ends = append(s.ends, e)
-	for i := len(s.ends) - 1; i > 0 && s.ends[(i-1)/2].done > s.ends[i].done; i = (i - 1) / 2 {
-		s.ends[i], s.ends[(i-1)/2] = s.ends[(i-1)/2], s.ends[i]
-	}
-}
-
-func (s *sharing) pop() int32 {
-	h := s.ends
-	top, n := h[0].conn, len(h)-1
-	h[0] = h[n]
-	for i := 0; ; {
-		c := 2*i + 1
-		if c+1 < n && h[c+1].done < h[c].done {
-			c++
-		}
-		if c >= n || h[i].done <= h[c].done {
-			break
-		}
-		h[i], h[c] = h[c], h[i]
-		i = c
-	}
-	s.ends = h[:n]
-	return top
-}
-
 // next returns when the first connection ends if no other arrives before.
 func (s *sharing) next(speed float64) time.Duration {
-	left := max(s.ends[0].done-s.done, 0) * float64(len(s.ends)) / speed
+	left := max(s.ends[0].at-s.done, 0) * float64(len(s.ends)) / speed
 	s.due = s.at + time.Duration(left*float64(time.Second)) + 1 // rounded up: then it has ended
 	return s.due
 }

@@ -12,7 +12,7 @@ import (
 // TestQueue adds and removes random events, and compares with a sorted list.
 func TestQueue(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	var q queue
+	var q queue[time.Duration]
 	var list []time.Duration
 	for range 20_000 {
 		if len(list) == 0 || r.IntN(5) < 3 {
@@ -26,22 +26,6 @@ func TestQueue(t *testing.T) {
 		require.Equal(t, list[0], e.at)
 		require.EqualValues(t, e.at, e.arg)
 		list = list[1:]
-	}
-}
-
-func TestSharingHeap(t *testing.T) {
-	r := rand.New(rand.NewPCG(3, 4))
-	var s sharing
-	var list []int32
-	for i := range int32(2000) {
-		x := int32(r.IntN(1000))*10_000 + i
-		s.push(end{float64(x), x})
-		list = append(list, x)
-		if r.IntN(3) == 0 {
-			least := slices.Min(list)
-			list = slices.DeleteFunc(list, func(y int32) bool { return y == least })
-			require.Equal(t, least, s.pop())
-		}
 	}
 }
 
