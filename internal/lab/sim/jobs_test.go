@@ -68,7 +68,7 @@ func TestSweep(t *testing.T) {
 	for i, r := range results {
 		require.Equal(t, run(t, list[i]), r, "as if it had run alone")
 	}
-	_, err = Sweep(context.Background(), []Scenario{{Hosts: 2}, {Policy: "?"}}, nil)
+	_, err = Sweep(context.Background(), []Scenario{{Hosts: 2}, {Policy: "?"}}, func(float64) {})
 	require.ErrorContains(t, err, "no policy")
 }
 

@@ -8,13 +8,27 @@ import (
 )
 
 // Sweep simulates scenarios, in parallel on all processors, and returns their results in
-// order. It calls progress, if not nil, with the part of the work that is done, from
+// order. It calls progress with the part of all connections that is done, from
 // several goroutines but never two at once. The first error ends it.
 func Sweep(ctx context.Context, scenarios []Scenario, progress func(done float64)) ([]Result, error) {
-	results, part := make([]Result, len(scenarios)), newProgressSum(scenarios, progress)
+	var all, finished float64 // connections
+	var mu sync.Mutex         // guards finished
+	for _, sc := range scenarios {
+		all += sc.Conns()
+	}
+	results := make([]Result, len(scenarios))
 	err := Each(ctx, len(scenarios), func(ctx context.Context, i int) (err error) {
-		results[i], err = Run(ctx, scenarios[i], func(done float64) { part.set(i, done) })
-		part.set(i, 1)
+		conns := scenarios[i].Conns()
+		before := 0.0
+		advance := func(done float64) {
+			mu.Lock()
+			defer mu.Unlock()
+			finished += (done - before) * conns
+			before = done
+			progress(finished / all)
+		}
+		results[i], err = Run(ctx, scenarios[i], advance)
+		advance(1)
 		return err
 	})
 	return results, err
@@ -39,33 +53,4 @@ func Each(ctx context.Context, n int, f func(ctx context.Context, i int) error) 
 	}
 	all.Wait()
 	return context.Cause(ctx)
-}
-
-// progressSum adds up the progress of scenarios, weighted by their number of connections.
-type progressSum struct {
-	mu       sync.Mutex
-	progress func(float64)
-	weight   []float64
-	done     []float64
-	sum, all float64
-}
-
-func newProgressSum(scenarios []Scenario, progress func(float64)) *progressSum {
-	p := &progressSum{progress: progress, done: make([]float64, len(scenarios))}
-	for _, sc := range scenarios {
-		p.weight = append(p.weight, sc.Conns())
-		p.all += sc.Conns()
-	}
-	return p
-}
-
-func (p *progressSum) set(i int, done float64) {
-	if p.progress == nil {
-		return
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.sum += (done - p.done[i]) * p.weight[i]
-	p.done[i] = done
-	p.progress(p.sum / p.all)
 }

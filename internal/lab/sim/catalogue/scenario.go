@@ -87,15 +87,12 @@ func (sc *Scenario) Validate() error {
 
 // A Result is the outcome of a scenario.
 type Result struct {
-	Scenario Scenario `json:"scenario"`
 	// Viewers is the number of viewers, Lost the number of those that were not served.
 	Viewers int `json:"viewers"`
 	Lost    int `json:"lost"`
 	// Copies is the number of copies made in an hour.
 	Copies float64 `json:"copies_per_hour"`
-	// Waited is the share of served viewers that had to wait. MeanWait is the mean wait of
-	// all served viewers, in seconds.
-	Waited   float64 `json:"waited"`
+	// MeanWait is the mean wait of all served viewers, in seconds.
 	MeanWait float64 `json:"mean_wait_seconds"`
 }
 

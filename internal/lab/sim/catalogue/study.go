@@ -82,13 +82,12 @@ func (s *Study) Run(ctx context.Context, progress func(float64)) ([][]Result, er
 }
 
 // mean adds up the numbers of viewers, and averages everything else.
-func mean(list []Result) Result {
-	m, n := Result{Scenario: list[0].Scenario}, float64(len(list))
+func mean(list []Result) (m Result) {
+	n := float64(len(list))
 	for _, r := range list {
 		m.Viewers += r.Viewers
 		m.Lost += r.Lost
 		m.Copies += r.Copies / n
-		m.Waited += r.Waited / n
 		m.MeanWait += r.MeanWait / n
 	}
 	return m

@@ -24,7 +24,6 @@ type world struct {
 
 	result Result
 	wait   float64
-	waited int
 	served int
 }
 
@@ -204,10 +203,7 @@ func (w *world) serve(h *host, title int, v *viewer) {
 	}
 	if w.isMeasuring() {
 		w.served++
-		if waited := w.now - v.came; waited > 0 {
-			w.waited++
-			w.wait += waited
-		}
+		w.wait += w.now - v.came
 	}
 	w.after(v.stays, func() {
 		t.viewers--
@@ -276,9 +272,7 @@ func (w *world) finishCopy(h *host) {
 
 func (w *world) summarize() Result {
 	r := w.result
-	r.Scenario = w.sc
 	r.Copies /= (w.sc.Days - w.sc.Warm) * 24
-	r.Waited = float64(w.waited) / float64(max(w.served, 1))
 	r.MeanWait = w.wait * 60 / float64(max(w.served, 1))
 	return r
 }
