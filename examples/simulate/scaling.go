@@ -10,6 +10,7 @@ import (
 	"sync"
 	"text/tabwriter"
 
+	"gonum.org/v1/gonum/stat"
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
@@ -87,11 +88,7 @@ func (m *scalingPoint) measure(conns int) {
 		return &policies.Geometric{Space: m.space, D: m.d, Ties: policies.ToAny}
 	}}
 	trials := min(max(conns/n, 2), 500)
-	sum := 0
-	for _, load := range sim.MaxLoad(j, trials, uint64(m.bits*10+m.d)) {
-		sum += load
-	}
-	m.load = float64(sum) / float64(trials)
+	m.load = stat.Mean(sim.MaxLoad(j, trials, uint64(m.bits*10+m.d)), nil)
 }
 
 // loadAt returns the result for 2^bits hosts and d choices.

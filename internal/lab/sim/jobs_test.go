@@ -15,7 +15,7 @@ import (
 
 func TestMaxLoad(t *testing.T) {
 	j := Jobs{Policy: func() lb.Policy { return new(policies.RoundRobin) }, Hosts: 10, Conns: 95}
-	require.Equal(t, []int{10, 10, 10}, MaxLoad(j, 3, 1))
+	require.Equal(t, []float64{10, 10, 10}, MaxLoad(j, 3, 1))
 	j = Jobs{Policy: func() lb.Policy { return policies.Random{} }, Hosts: 2, Conns: 1000}
 	for _, most := range MaxLoad(j, 100, 1) {
 		require.InDelta(t, 500, most, 5*math.Sqrt(250))
@@ -28,14 +28,14 @@ func TestMaxLoad(t *testing.T) {
 func TestMoving(t *testing.T) {
 	j := Jobs{Policy: func() lb.Policy { return &policies.Geometric{D: 1} }, Hosts: 20, Conns: 20_000}
 	fixed := MaxLoad(j, 10, 1)
-	require.Less(t, float64(slices.Max(fixed)), 1.1*float64(slices.Min(fixed)), "the same arc each time")
+	require.Less(t, slices.Max(fixed), 1.1*slices.Min(fixed), "the same arc each time")
 	j.Moving = true
 	moving := MaxLoad(j, 10, 1)
-	require.Greater(t, float64(slices.Max(moving)), 1.1*float64(slices.Min(moving)))
+	require.Greater(t, slices.Max(moving), 1.1*slices.Min(moving))
 }
 
 func TestGoLeft(t *testing.T) {
-	with := func(p lb.Policy) (sum int) {
+	with := func(p lb.Policy) (sum float64) {
 		for _, most := range MaxLoad(Jobs{Policy: func() lb.Policy { return p }, Hosts: 256, Conns: 256}, 200, 1) {
 			sum += most
 		}

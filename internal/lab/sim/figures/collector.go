@@ -14,18 +14,18 @@ type collector struct {
 	progress func(float64)
 
 	mu           sync.Mutex
-	all          [][]measured
-	left         []int // by check: number of missing seeds
-	next         int   // the first check that is not written
+	all          [][][]float64 // by check and seed
+	left         []int         // by check: number of missing seeds
+	next         int           // the first check that is not written
 	finished     int
 	lines, wrong int
 }
 
 // done adds the result of one experiment.
-func (j *collector) done(check, seed int, m measured) error {
+func (j *collector) done(check, seed int, values []float64) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.all[check][seed] = m
+	j.all[check][seed] = values
 	j.left[check]--
 	j.finished++
 	if j.progress != nil {

@@ -75,32 +75,21 @@ type check interface {
 	// scenarios returns all scenarios that run simulates.
 	scenarios() []sim.Scenario
 	// run runs the experiment for one seed.
-	run(ctx context.Context, seed uint64) (measured, error)
-	// compare compares the results with what is expected. There is one measured for each
-	// seed.
-	compare(all []measured) []Line
-}
-
-// measured is the result of an experiment.
-type measured struct {
-	result   sim.Result
-	values   []float64
-	maxLoads []int
+	run(ctx context.Context, seed uint64) ([]float64, error)
+	// compare compares the results with what is expected.
+	compare(bySeed [][]float64) []Line
 }
 
 // Check runs the experiments whose label matches the pattern only, or all if only is nil,
 // for the given number of seeds. It writes a line for each expected figure to w, in order,
 // as soon as it is known, and returns the number of lines and how many were wrong. It
-// reports progress like sim.Sweep. If a scenario is invalid, it runs nothing.
+// reports progress like sim.Sweep.
 func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, progress func(done float64)) (lines, wrong int, err error) {
 	j := &collector{w: w, checks: checks(only), seeds: seeds, progress: progress}
-	if err := validate(j.checks); err != nil {
-		return 0, 0, err
-	}
-	j.all = make([][]measured, len(j.checks))
+	j.all = make([][][]float64, len(j.checks))
 	j.left = make([]int, len(j.checks))
 	for i := range j.checks {
-		j.all[i], j.left[i] = make([]measured, seeds), seeds
+		j.all[i], j.left[i] = make([][]float64, seeds), seeds
 	}
 	err = sim.Each(ctx, len(j.checks)*seeds, func(ctx context.Context, n int) error {
 		m, err := j.checks[n/seeds].run(ctx, uint64(n%seeds+1))
@@ -110,18 +99,6 @@ func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, pro
 		return err
 	})
 	return j.lines, j.wrong, err
-}
-
-// validate returns an error for the first invalid scenario, and names its check.
-func validate(list []check) error {
-	for _, c := range list {
-		for _, sc := range c.scenarios() {
-			if err := sc.Validate(); err != nil {
-				return fmt.Errorf("%s: %w", c.label(), err)
-			}
-		}
-	}
-	return nil
 }
 
 // checks returns the checks whose label only matches.

@@ -19,8 +19,8 @@ func TestTables(t *testing.T) {
 	require.Greater(t, len(list), 200)
 	for _, c := range list {
 		switch c := c.(type) {
-		case *queueCheck:
-			require.False(t, math.IsNaN(c.mean), c.what)
+		case queueCheck:
+			require.False(t, math.IsNaN(c.values[0].want), c.what)
 		case jobTable:
 			require.True(t, (c.shares == "") != (c.mean == 0), c.what)
 			sum := 0.0
@@ -57,14 +57,9 @@ func TestEveryScenarioRuns(t *testing.T) {
 			c.hosts, c.conns, c.trials = 8, 8, 1
 			m, err := c.run(t.Context(), 1)
 			require.NoError(t, err, c.label())
-			require.Positive(t, m.maxLoads[0], c.label())
+			require.Positive(t, m[0], c.label())
 		}
 	}
-}
-
-func TestInvalidScenarioIsNamed(t *testing.T) {
-	c := &queueCheck{subject: centralBalancer, what: "p2", scenario: methods["p2"].withGain(0).scenario(10, 0.9, 1)}
-	require.ErrorContains(t, validate([]check{c}), "one balancer p2: policy power-of-d: gain=0")
 }
 
 func TestParseCell(t *testing.T) {
@@ -90,12 +85,14 @@ func TestSmallChecks(t *testing.T) {
 	judge := func(c check) Line {
 		m, err := c.run(context.Background(), 1)
 		require.NoError(t, err)
-		return c.compare([]measured{m})[0]
+		return c.compare([][]float64{m})[0]
 	}
-	p2 := methods["p2"].scenario(10, 0.9, 5)
-	p2.Length = 5000
-	require.True(t, judge(&queueCheck{scenario: p2, mean: 3.54, p99: math.NaN(), share: math.NaN(), tolerance: 0.1}).OK)
-	require.False(t, judge(&queueCheck{scenario: p2, mean: 4.41, p99: math.NaN(), share: math.NaN(), tolerance: 0.1}).OK)
+	short := queueTable{hosts: 10, load: 0.9, edit: func(sc *sim.Scenario) { sc.Length = 5000 }}
+	p2 := short.cell(queueRow{period: 5}, "p2", "3.54")
+	p2.values[0].tolerance = 0.1
+	require.True(t, judge(p2).OK)
+	p2.values[0].want = 4.41
+	require.False(t, judge(p2).OK)
 	row := uniformJobs(1<<8, 300, 1000, "", "2:8.2 3:91.8")[0]
 	require.True(t, judge(row).OK)
 	row.shares = "2:25 3:75"
@@ -118,10 +115,10 @@ func TestOrder(t *testing.T) {
 	var out bytes.Buffer
 	value := func(name string) check { return hashCheck{expected: expected{"", []value{{name, 1, 0.1, 0}}}} }
 	j := &collector{w: &out, checks: []check{value("first"), value("second")}, seeds: 1}
-	j.all, j.left = [][]measured{make([]measured, 1), make([]measured, 1)}, []int{1, 1}
-	require.NoError(t, j.done(1, 0, measured{values: []float64{2}}))
+	j.all, j.left = [][][]float64{{nil}, {nil}}, []int{1, 1}
+	require.NoError(t, j.done(1, 0, []float64{2}))
 	require.Zero(t, out.Len())
-	require.NoError(t, j.done(0, 0, measured{values: []float64{1}}))
+	require.NoError(t, j.done(0, 0, []float64{1}))
 	require.Less(t, strings.Index(out.String(), "first"), strings.Index(out.String(), "second"))
 	require.Equal(t, []int{2, 1}, []int{j.lines, j.wrong})
 }

@@ -76,23 +76,24 @@ func (t jobTable) label() string { return maximumLoad + " " + t.what }
 
 func (jobTable) scenarios() []sim.Scenario { return nil }
 
-func (t jobTable) run(ctx context.Context, seed uint64) (measured, error) {
+// run returns the maximum load of each trial.
+func (t jobTable) run(ctx context.Context, seed uint64) ([]float64, error) {
 	j := sim.Jobs{Policy: t.policy, Hosts: t.hosts, Conns: t.conns, Moving: t.moving}
-	return measured{maxLoads: sim.MaxLoad(j, t.trials, seed)}, ctx.Err()
+	return sim.MaxLoad(j, t.trials, seed), ctx.Err()
 }
 
-func (t jobTable) compare(all []measured) []Line {
+func (t jobTable) compare(bySeed [][]float64) []Line {
 	if t.shares == "" {
 		var got []float64
-		for _, m := range all {
-			got = append(got, stat.Mean(floats(m.maxLoads), nil))
+		for _, loads := range bySeed {
+			got = append(got, stat.Mean(loads, nil))
 		}
 		return []Line{near(maximumLoad, t.what, t.mean, 0, t.tolerance, got)}
 	}
 	want := parseShares(t.shares)
 	l := Line{Subject: maximumLoad, What: t.what + ": % of trials by load", Want: t.shares, Tolerance: "4 σ", OK: true}
-	for _, m := range all {
-		got := sharesOf(m.maxLoads, slices.Max(slices.Collect(maps.Keys(want))))
+	for _, loads := range bySeed {
+		got := sharesOf(loads, slices.Max(slices.Collect(maps.Keys(want))))
 		l.Got = append(l.Got, writeShares(got))
 		l.OK = l.OK && t.matches(want, got)
 	}
@@ -133,9 +134,10 @@ func parseShares(text string) map[int]float64 {
 
 // sharesOf computes shares. Loads above the last one in a table count as that one, since
 // tables end with "or more".
-func sharesOf(loads []int, last int) map[int]float64 {
+func sharesOf(loads []float64, last int) map[int]float64 {
 	shares := map[int]float64{}
-	for _, k := range loads {
+	for _, load := range loads {
+		k := int(load)
 		if len(loads) >= 100 {
 			k = min(k, last)
 		}
@@ -150,12 +152,4 @@ func writeShares(shares map[int]float64) string {
 		parts = append(parts, fmt.Sprintf("%d:%.1f", k, shares[k]))
 	}
 	return strings.Join(parts, " ")
-}
-
-func floats(list []int) []float64 {
-	x := make([]float64, len(list))
-	for i, n := range list {
-		x[i] = float64(n)
-	}
-	return x
 }

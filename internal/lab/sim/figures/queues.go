@@ -1,6 +1,7 @@
 package figures
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -99,7 +100,7 @@ func (t queueTable) checks() (list []check) {
 	return list
 }
 
-func (t queueTable) cell(row queueRow, column, text string) check {
+func (t queueTable) cell(row queueRow, column, text string) queueCheck {
 	name, gain := column, 1
 	if threshold, is := strings.CutPrefix(column, "θ="); is {
 		theta, _ := strconv.Atoi(threshold)
@@ -114,16 +115,18 @@ func (t queueTable) cell(row queueRow, column, text string) check {
 	if t.edit != nil {
 		t.edit(&sc)
 	}
-	q := &queueCheck{subject: t.subject, scenario: sc, tolerance: m.tolerance, least: m.share}
-	if q.least == 0 {
-		q.least = 0.015
-	}
-	q.what = fmt.Sprintf("n=%d λ=%g T=%g %s%s", t.hosts, t.load, row.period, name, t.note)
+	what := fmt.Sprintf("n=%d λ=%g T=%g %s%s", t.hosts, t.load, row.period, name, t.note)
 	if name != column {
-		q.what += " " + column
+		what += " " + column
 	}
-	q.mean, q.p99, q.share = parseCell(text)
-	return q
+	mean, p99, share := parseCell(text)
+	want := expected{t.subject, []value{
+		{what + ": mean response time", mean, m.tolerance, 0.005},
+		{what + ": p99 response time", p99, 2 * m.tolerance, 0.1},
+		{what + ": share redirected", share, 0, cmp.Or(m.share, 0.015)},
+	}}
+	values := func(r []sim.Result) []float64 { return []float64{r[0].Mean, r[0].P99, r[0].Share} }
+	return queueCheck{derivedCheck{want, experiment{[]sim.Scenario{sc}, values}}, what}
 }
 
 // parseCell parses a mean, followed by the 99th percentile in brackets or the share
@@ -144,42 +147,13 @@ func parseCell(text string) (mean, p99, share float64) {
 	return number(text), number(tail), number(part)
 }
 
-// A queueCheck is a scenario and its expected response times.
+// A queueCheck is a cell of a table: a scenario and its expected response times.
 type queueCheck struct {
-	subject, what    string
-	scenario         sim.Scenario
-	mean, p99, share float64
-	tolerance        float64
-	least            float64 // the tolerance of the share
+	derivedCheck
+	what string
 }
 
-func (q *queueCheck) label() string { return q.subject + " " + q.what }
-
-func (q *queueCheck) scenarios() []sim.Scenario { return []sim.Scenario{q.scenario} }
-
-func (q *queueCheck) run(ctx context.Context, seed uint64) (measured, error) {
-	sc := q.scenario
-	sc.Seed = seed
-	r, err := sim.Run(ctx, sc, nil)
-	return measured{result: r}, err
-}
-
-func (q *queueCheck) compare(all []measured) (lines []Line) {
-	line := func(what string, want, share, least float64, of func(sim.Result) float64) {
-		if math.IsNaN(want) {
-			return
-		}
-		var got []float64
-		for _, m := range all {
-			got = append(got, of(m.result))
-		}
-		lines = append(lines, near(q.subject, q.what+": "+what, want, share, least, got))
-	}
-	line("mean response time", q.mean, q.tolerance, 0.005, func(r sim.Result) float64 { return r.Mean })
-	line("p99 response time", q.p99, 2*q.tolerance, 0.1, func(r sim.Result) float64 { return r.P99 })
-	line("share redirected", q.share, 0, q.least, func(r sim.Result) float64 { return r.Share })
-	return lines
-}
+func (q queueCheck) label() string { return q.subject + " " + q.what }
 
 // expected are numbers on one subject, which the values of one experiment must match.
 type expected struct {
@@ -189,16 +163,19 @@ type expected struct {
 
 type value struct {
 	what                   string
-	want, tolerance, least float64
+	want, tolerance, least float64 // want is NaN if no figure is known
 }
 
 func (v expected) label() string { return v.subject + " " + v.values[0].what }
 
-func (v expected) compare(all []measured) (lines []Line) {
+func (v expected) compare(bySeed [][]float64) (lines []Line) {
 	for i, e := range v.values {
+		if math.IsNaN(e.want) {
+			continue
+		}
 		var got []float64
-		for _, m := range all {
-			got = append(got, m.values[i])
+		for _, values := range bySeed {
+			got = append(got, values[i])
 		}
 		lines = append(lines, near(v.subject, e.what, e.want, e.tolerance, e.least, got))
 	}
@@ -213,17 +190,17 @@ type derivedCheck struct {
 
 func (d derivedCheck) scenarios() []sim.Scenario { return d.of.scenarios }
 
-func (d derivedCheck) run(ctx context.Context, seed uint64) (measured, error) {
+func (d derivedCheck) run(ctx context.Context, seed uint64) ([]float64, error) {
 	var results []sim.Result
 	for _, sc := range d.of.scenarios {
 		sc.Seed += seed
 		r, err := sim.Run(ctx, sc, nil)
 		if err != nil {
-			return measured{}, err
+			return nil, err
 		}
 		results = append(results, r)
 	}
-	return measured{values: d.of.values(results)}, nil
+	return d.of.values(results), nil
 }
 
 // A hashCheck compares values that it gets from a policy directly, without a scenario.
@@ -234,7 +211,6 @@ type hashCheck struct {
 
 func (hashCheck) scenarios() []sim.Scenario { return nil }
 
-func (h hashCheck) run(ctx context.Context, seed uint64) (measured, error) {
-	x, err := h.of(ctx, seed)
-	return measured{values: x}, err
+func (h hashCheck) run(ctx context.Context, seed uint64) ([]float64, error) {
+	return h.of(ctx, seed)
 }
