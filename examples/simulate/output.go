@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/csv"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -105,7 +106,7 @@ func formatNumber(x float64) string {
 }
 
 func (s *study) writeFiles(results []sim.Result) error {
-	if err := writeTo(s.CSV, func(w io.Writer) error { return s.writeCSV(w, results) }); err != nil {
+	if err := s.saveCSV(results); err != nil {
 		return err
 	}
 	for _, p := range s.Plots {
@@ -116,23 +117,19 @@ func (s *study) writeFiles(results []sim.Result) error {
 	return nil
 }
 
-// writeTo writes to a file, or to standard output.
-func writeTo(name string, write func(io.Writer) error) error {
-	switch name {
+// saveCSV writes to the study's file, or to standard output.
+func (s *study) saveCSV(results []sim.Result) error {
+	switch s.CSV {
 	case "":
 		return nil
 	case "-":
-		return write(os.Stdout)
+		return s.writeCSV(os.Stdout, results)
 	}
-	f, err := os.Create(name)
+	f, err := os.Create(s.CSV)
 	if err != nil {
 		return err
 	}
-	if err := write(f); err != nil {
-		f.Close()
-		return err
-	}
-	return f.Close()
+	return errors.Join(s.writeCSV(f, results), f.Close())
 }
 
 func (s *study) writeCSV(w io.Writer, results []sim.Result) error {

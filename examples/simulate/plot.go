@@ -91,19 +91,19 @@ func (f *figure) draw(s *study, results []sim.Result) error {
 		plots = append(plots, drawn)
 	}
 	shareScale(plots)
-	for _, p := range plots {
-		chart.MakeRoomForLegend(p)
-	}
 	return chart.Save(f.File, plots, f.Caption...)
 }
 
-// shareScale gives all panels the same y axis, so that they can be compared by eye.
+// shareScale gives all panels the same y axis, so that they can be compared by eye. It leaves room for the legends.
 func shareScale(plots []*plot.Plot) {
 	for _, p := range plots {
 		for _, other := range plots {
 			p.Y.Min = min(p.Y.Min, other.Y.Min)
 			p.Y.Max = max(p.Y.Max, other.Y.Max)
 		}
+	}
+	for _, p := range plots {
+		chart.MakeRoomForLegend(p)
 	}
 }
 

@@ -7,7 +7,7 @@ import (
 	"math"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"text/tabwriter"
 
 	"gonum.org/v1/gonum/stat"
@@ -60,14 +60,10 @@ func (e scaling) run(ctx context.Context, file string, out, log io.Writer) error
 		}
 	}
 	p := startProgress(log)
-	var mu sync.Mutex // guards p and finished
-	var finished float64
+	var finished atomic.Int64
 	err := sim.Each(ctx, len(means), func(_ context.Context, i int) error {
 		means[i].measure(e.conns)
-		mu.Lock()
-		defer mu.Unlock()
-		finished++
-		p.set(finished / float64(len(means)))
+		p.set(float64(finished.Add(1)) / float64(len(means)))
 		return nil
 	})
 	p.end()
@@ -168,9 +164,6 @@ func (e scaling) plot(file string, means []scalingPoint) error {
 		plots = append(plots, p)
 	}
 	shareScale(plots)
-	for _, p := range plots {
-		chart.MakeRoomForLegend(p)
-	}
 	return chart.Save(file, plots, scalingCaption...)
 }
 

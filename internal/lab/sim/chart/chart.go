@@ -2,6 +2,7 @@
 package chart
 
 import (
+	"bytes"
 	"image/color"
 	"math"
 	"os"
@@ -13,8 +14,6 @@ import (
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
 	"gonum.org/v1/plot/vg/draw"
-	"gonum.org/v1/plot/vg/vgimg"
-	"gonum.org/v1/plot/vg/vgsvg"
 )
 
 // Colours that people with colour blindness can distinguish (Okabe and Ito).
@@ -151,14 +150,13 @@ func Save(file string, plots []*plot.Plot, caption ...string) error {
 		below = vg.Length(len(lines))*captionLine + 2*pad
 	}
 	h += below
-	var canvas interface {
-		vg.CanvasSizer
-		vg.CanvasWriterTo
-	}
+	format := "svg"
 	if filepath.Ext(file) == ".png" {
-		canvas = vgimg.PngCanvas{Canvas: vgimg.New(w, h)}
-	} else {
-		canvas = vgsvg.New(w, h)
+		format = "png"
+	}
+	canvas, err := draw.NewFormattedCanvas(w, h, format)
+	if err != nil {
+		return err
 	}
 	tiles := draw.Tiles{Rows: down, Cols: across, PadX: 2 * pad, PadY: pad, PadTop: pad, PadLeft: pad, PadRight: pad, PadBottom: below}
 	at := draw.New(canvas)
@@ -174,13 +172,9 @@ func Save(file string, plots []*plot.Plot, caption ...string) error {
 	for i, line := range lines {
 		at.FillText(style, vg.Point{X: pad, Y: below - pad - vg.Length(i)*captionLine}, line)
 	}
-	f, err := os.Create(file)
-	if err != nil {
+	var picture bytes.Buffer
+	if _, err := canvas.WriteTo(&picture); err != nil {
 		return err
 	}
-	if _, err := canvas.WriteTo(f); err != nil {
-		f.Close()
-		return err
-	}
-	return f.Close()
+	return os.WriteFile(file, picture.Bytes(), 0o666)
 }
