@@ -16,7 +16,6 @@ type event struct {
 	name            string // for -events
 	description     string
 	do              func(c *faultCluster) error
-	seconds         int  // roughly until its connections have recovered, so that long events can start first
 	hosts           int  // 0 means four
 	maxFlows        int  // 0 means the routers' default
 	short           bool // part of the short form, too
@@ -25,29 +24,30 @@ type event struct {
 	deploys         bool // the first server closes its parked connections, and their clients dial again
 }
 
+// events begin with those that take longest, so that a parallel run ends early.
 var events = []event{
-	{name: "none", description: "nothing happens", do: func(c *faultCluster) error { return c.Sleep(3 * time.Second) }},
-	{name: "reload", description: fmt.Sprintf("the first router reloaded %d times", reloads), seconds: 15, do: (*faultCluster).reloadOften},
-	{name: "deploy", description: "the first host drained, its server restarted, the drain ended", seconds: 10, deploys: true, do: (*faultCluster).deploy},
-	{name: "kill", description: "every router in turn killed, started 2 s later", seconds: 20, short: true, do: inTurn(func(c *faultCluster, i int) error {
+	{name: "split60", description: "the network split between 2 and 2 hosts for 60 s", do: func(c *faultCluster) error {
+		return c.separate(60, c.Hosts[:2], c.Hosts[2:])
+	}},
+	{name: "partial", description: "the first two hosts isolated from each other for 40 s", permanent: true, forbidsTakeover: true, do: (*faultCluster).splitPartially},
+	{name: "reboot20", description: "the first host without power for 20 s, its router 3 s after its kernel", do: (*faultCluster).reboot},
+	{name: "kill", description: "every router in turn killed, started 2 s later", short: true, do: inTurn(func(c *faultCluster, i int) error {
 		return c.restartRouter(i, syscall.SIGKILL, c.sleepFunc(2))
 	})},
-	{name: "stop", description: "every router in turn stopped, started again", seconds: 10, do: inTurn(func(c *faultCluster, i int) error {
+	{name: "dead", description: "the first host loses power for good", short: true, permanent: true, do: func(c *faultCluster) error { return c.powerOff(0) }},
+	{name: "switch8", description: "the switch down for 8 s", short: true, do: func(c *faultCluster) error {
+		return c.unplug(8, append(c.poweredHosts(), c.client)...)
+	}},
+	{name: "reload", description: fmt.Sprintf("the first router reloaded %d times", reloads), do: (*faultCluster).reloadOften},
+	{name: "deploy", description: "the first host drained, its server restarted, the drain ended", deploys: true, do: (*faultCluster).deploy},
+	{name: "stop", description: "every router in turn stopped, started again", do: inTurn(func(c *faultCluster, i int) error {
 		return c.restartRouter(i, syscall.SIGTERM, c.sleepFunc(0))
 	})},
-	{name: "frozen3", description: "the first router frozen for 3 s", seconds: 3, short: true, do: func(c *faultCluster) error {
+	{name: "frozen3", description: "the first router frozen for 3 s", short: true, do: func(c *faultCluster) error {
 		router := c.Routers[0]
 		return errors.Join(router.Signal(syscall.SIGSTOP), c.sleepFunc(3)(), router.Signal(syscall.SIGCONT))
 	}},
-	{name: "switch8", description: "the switch down for 8 s", seconds: 16, short: true, do: func(c *faultCluster) error {
-		return c.unplug(8, append(c.poweredHosts(), c.client)...)
-	}},
-	{name: "split60", description: "the network split between 2 and 2 hosts for 60 s", seconds: 120, do: func(c *faultCluster) error {
-		return c.separate(60, c.Hosts[:2], c.Hosts[2:])
-	}},
-	{name: "partial", description: "the first two hosts isolated from each other for 40 s", seconds: 40, permanent: true, forbidsTakeover: true, do: (*faultCluster).splitPartially},
-	{name: "dead", description: "the first host loses power for good", short: true, seconds: 20, permanent: true, do: func(c *faultCluster) error { return c.powerOff(0) }},
-	{name: "reboot20", description: "the first host without power for 20 s, its router 3 s after its kernel", seconds: 35, do: (*faultCluster).reboot},
+	{name: "none", description: "nothing happens", do: func(c *faultCluster) error { return c.Sleep(3 * time.Second) }},
 }
 
 func inTurn(do func(*faultCluster, int) error) func(*faultCluster) error {

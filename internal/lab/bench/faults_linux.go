@@ -81,18 +81,12 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	return r, ctx.Err()
 }
 
-// addFaults measures up to parallel events at a time, the longest first. It adds the results in the order of
-// the list.
+// addFaults measures up to parallel events at a time, and adds the results in the order of the list.
 func (r *report) addFaults(list []event, parallel int, measure func(*event) (*faultResult, error)) {
-	order := make([]int, len(list))
-	for i := range order {
-		order[i] = i
-	}
-	slices.SortStableFunc(order, func(a, b int) int { return list[b].seconds - list[a].seconds })
 	results, errs := make([]*faultResult, len(list)), make([]error, len(list))
 	slots := make(chan struct{}, parallel)
 	var running sync.WaitGroup
-	for _, i := range order {
+	for i := range list {
 		slots <- struct{}{}
 		running.Go(func() {
 			results[i], errs[i] = measure(&list[i])

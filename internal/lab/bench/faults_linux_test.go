@@ -6,7 +6,6 @@ import (
 	"slices"
 	"syscall"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -46,21 +45,7 @@ func TestSelectEvents(t *testing.T) {
 	require.NotContains(t, names("", true), "stop")
 	require.Equal(t, []string{"kill", "stop"}, names("stop, kill", true))
 	_, err := selectEvents("kill,quake", false)
-	require.ErrorContains(t, err, `no event "quake": choose from none, reload, deploy, kill`)
-}
-
-func TestLongestEventsStartFirst(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		list := []event{{name: "a", seconds: 1}, {name: "b", seconds: 2}, {name: "c", seconds: 1}, {name: "d", seconds: 4}}
-		var r report
-		start := time.Now()
-		r.addFaults(list, 2, func(e *event) (*faultResult, error) {
-			time.Sleep(time.Duration(e.seconds) * time.Second)
-			return &faultResult{Event: e.name}, nil
-		})
-		require.Equal(t, 4*time.Second, time.Since(start))
-		require.Equal(t, []faultResult{{Event: "a"}, {Event: "b"}, {Event: "c"}, {Event: "d"}}, r.Faults)
-	})
+	require.ErrorContains(t, err, `no event "quake": choose from split60, partial, reboot20, kill`)
 }
 
 func TestProgress(t *testing.T) {
