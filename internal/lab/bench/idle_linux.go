@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,6 +42,7 @@ const (
 
 // runIdle measures clusters without traffic, one after another.
 func runIdle(ctx context.Context, o *options) (*report, error) {
+	o.seconds = cmp.Or(o.seconds, 3)
 	if err := lab.Available(); err != nil {
 		return nil, err
 	}

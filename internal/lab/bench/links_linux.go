@@ -110,6 +110,8 @@ func (c *linkCell) cost() int {
 
 // runLinks measures how many of their links the hosts fill.
 func runLinks(ctx context.Context, o *options) (*report, error) {
+	o.seconds = cmp.Or(o.seconds, 10)
+	o.parallel = cmp.Or(max(o.parallel, 0), 3)
 	if err := errors.Join(lab.Available(), checkInstalled("haproxy")); err != nil {
 		return nil, err
 	}

@@ -33,12 +33,12 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -48,10 +48,8 @@ import (
 
 // options are the settings from the command line.
 type options struct {
-	lab, soak, faults     bool
-	instructions, memory  bool
-	rewrite, web, policy  bool
-	links, million        bool
+	measure               func(context.Context, *options) (*report, error) // nil with -web
+	web                   bool
 	scenarios, out, from  string
 	rounds, pairs         int
 	seconds               float64
@@ -70,15 +68,21 @@ type options struct {
 
 func parseOptions() *options {
 	o := &options{}
-	flag.BoolVar(&o.links, "links", false, "measure how many of their links the hosts fill, compared with DNS alone and HAProxy")
-	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
-	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
-	flag.BoolVar(&o.policy, "policy", false, "measure the default policy under wrk, compared with DNS alone and HAProxy")
-	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
-	flag.BoolVar(&o.memory, "memory", false, "measure the memory of routers and of HAProxy, idle and after many connections")
-	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
-	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
-	flag.BoolVar(&o.million, "million", false, "open a million connections, restart each router, and let a host die and return; the kernel needs 9 GB")
+	modeFlag := func(name string, measure func(context.Context, *options) (*report, error), usage string) {
+		flag.BoolFunc(name, usage, func(string) error {
+			o.measure = measure
+			return nil
+		})
+	}
+	modeFlag("links", runLinks, "measure how many of their links the hosts fill, compared with DNS alone and HAProxy")
+	modeFlag("rewrite", runRewrite, "measure translation")
+	modeFlag("lab", runLab, "measure whole networks")
+	modeFlag("policy", runPolicy, "measure the default policy under wrk, compared with DNS alone and HAProxy")
+	modeFlag("instructions", runInstructions, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
+	modeFlag("memory", runMemory, "measure the memory of routers and of HAProxy, idle and after many connections")
+	modeFlag("soak", runSoak, "run many connections through the engine, to find leaks")
+	modeFlag("faults", runFaults, "let routers, hosts and the network of a cluster fail, and count broken connections")
+	modeFlag("million", runMillion, "open a million connections, restart each router, and let a host die and return; the kernel needs 9 GB")
 	flag.BoolVar(&o.web, "web", false, "measure web clusters under load, compared with DNS alone and HAProxy")
 	flag.StringVar(&o.scenarios, "scenarios", "examples/simulate/scenarios/web-*.json", "scenario files of the web clusters")
 	flag.StringVar(&o.out, "out", "", "write the picture of the web clusters, evaluation.svg, into this folder")
@@ -122,28 +126,13 @@ func parseOptions() *options {
 	flag.BoolVar(&o.short, "short", false, "run fewer faults, with fewer connections and in less time")
 	flag.StringVar(&o.json, "json", "", "write the report as JSON to this file")
 	flag.Parse()
-	if o.policy {
-		o.seconds = cmp.Or(o.seconds, 2)
-	}
-	if o.links {
-		o.seconds = cmp.Or(o.seconds, 10)
-		o.parallel = cmp.Or(max(o.parallel, 0), 3)
-	}
-	o.seconds = cmp.Or(o.seconds, 3)
 	return o
 }
 
 // listIncludes reports whether a comma-separated list has the name. An empty list means all.
 func listIncludes(list, name string) bool {
-	if list == "" {
-		return true
-	}
-	for item := range strings.SplitSeq(list, ",") {
-		if strings.EqualFold(strings.TrimSpace(item), name) {
-			return true
-		}
-	}
-	return false
+	isName := func(item string) bool { return strings.EqualFold(strings.TrimSpace(item), name) }
+	return list == "" || slices.ContainsFunc(strings.Split(list, ","), isName)
 }
 
 func main() {
@@ -157,38 +146,20 @@ func main() {
 }
 
 func run(ctx context.Context, o *options) error {
-	measure := runLab
 	switch {
-	case o.rewrite:
-		measure = runRewrite
-	case o.lab:
-	case o.links:
-		measure = runLinks
-	case o.policy:
-		measure = runPolicy
 	case len(o.idle) > 0:
-		measure = runIdle
+		o.measure = runIdle
 	case o.bindings > 0:
-		measure = runBindings
+		o.measure = runBindings
 	case o.visitors > 0:
-		measure = runVisitors
-	case o.instructions:
-		measure = runInstructions
-	case o.memory:
-		measure = runMemory
-	case o.soak:
-		measure = runSoak
-	case o.faults:
-		measure = runFaults
-	case o.million:
-		measure = runMillion
+		o.measure = runVisitors
 	case o.web:
 		return runWeb(ctx, o)
-	default:
+	case o.measure == nil:
 		flag.Usage()
 		os.Exit(2)
 	}
-	r, err := measure(ctx, o)
+	r, err := o.measure(ctx, o)
 	if err != nil {
 		return err
 	}

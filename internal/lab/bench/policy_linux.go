@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -58,6 +59,7 @@ var workloads = []workload{
 
 // runPolicy lets the default policy decide where connections go, which -lab fixes.
 func runPolicy(ctx context.Context, o *options) (*report, error) {
+	o.seconds = cmp.Or(o.seconds, 2)
 	if err := errors.Join(lab.Available(), checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {
 		return nil, err
 	}
