@@ -147,11 +147,8 @@ func (f *farm) takeTurn(seconds float64) (sum wrkResult, redirected float64, err
 	}); err != nil {
 		return sum, 0, err
 	}
-	var served, elsewhere uint64
-	for i, r := range results {
+	for _, r := range results {
 		sum = wrkResult{sum.rate + r.rate, sum.requests + r.requests, sum.errors + r.errors}
-		served += f.servers[i].requests.Swap(0)
-		elsewhere += f.servers[i].redirected.Swap(0)
 	}
-	return sum, float64(elsewhere) / float64(served), f.Check()
+	return sum, takeRedirectedShare(f.servers), f.Check()
 }

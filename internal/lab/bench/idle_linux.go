@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
+	"gonum.org/v1/gonum/stat"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -126,12 +127,7 @@ func watchCPU(children []*launch.Child, during func() error) (cores samples, err
 	return cores, err
 }
 
-func (s samples) mean() (mean float64) {
-	for _, x := range s {
-		mean += x / float64(len(s))
-	}
-	return mean
-}
+func (s samples) mean() float64 { return stat.Mean(s, nil) }
 
 // An idleCluster is hosts with a router each, and a server that sends its host's number.
 type idleCluster struct{ cluster }

@@ -55,19 +55,8 @@ func TestLabMeasuresInUserSpace(t *testing.T) {
 	}
 }
 
+// wrk's errors are reported even if there are only comparisons, and no rounds.
 func TestLabComparesWithBaseline(t *testing.T) {
-	lab.Require(t)
-	self, err := os.Executable()
-	require.NoError(t, err)
-	r, err := runLab(t.Context(), &options{pairs: 2, seconds: 0.1, only: "latency", forwarders: []string{caromLocal}, baseline: self})
-	require.NoError(t, err)
-	require.Empty(t, r.Failures)
-	require.Len(t, r.Comparisons, 1)
-	require.Contains(t, r.Comparisons[0].What, "÷ baseline")
-	require.Len(t, r.Comparisons[0].Samples, 2)
-}
-
-func TestLabReportsErrorsWithoutRounds(t *testing.T) {
 	lab.Require(t)
 	const wrk = `#!/bin/sh
 echo '1000 requests in 1.00s, 3MB read'
@@ -83,6 +72,9 @@ echo 'Requests/sec: 1000'
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
 	require.Contains(t, r.Notes, caromLocal+": wrk had 6 errors in 2000 requests.")
+	require.Len(t, r.Comparisons, 2, "the rate, and the CPU")
+	require.Contains(t, r.Comparisons[0].What, "÷ baseline")
+	require.Equal(t, samples{1, 1}, r.Comparisons[0].Samples)
 }
 
 func TestLabMeasuresMaps(t *testing.T) {
@@ -174,7 +166,7 @@ func TestParseWrk(t *testing.T) {
 	require.Equal(t, 31.0, s.errors)
 	require.Equal(t, 1.0, s.perThousand())
 	_, err = parseWrk("unable to connect")
-	require.ErrorContains(t, err, "no rate")
+	require.ErrorContains(t, err, "unable to connect")
 	_, err = parseWrk("0 requests in 1.00s\nRequests/sec: 0.00")
 	require.ErrorContains(t, err, "no request succeeded")
 }

@@ -167,27 +167,19 @@ func (c *cluster) wrk(url string, connections int, seconds float64, headers ...s
 
 // parseWrk parses the output of wrk, which mentions errors only if there are any.
 func parseWrk(out string) (*wrkResult, error) {
-	var s wrkResult
-	for expr, value := range map[*regexp.Regexp]*float64{wrkRate: &s.rate, wrkRequests: &s.requests} {
-		m := expr.FindStringSubmatch(out)
-		if m == nil {
-			return nil, fmt.Errorf("wrk: no rate in its output: %s", out)
+	sumOf := func(expr *regexp.Regexp) (sum float64) {
+		match := expr.FindStringSubmatch(out)
+		for i := 1; i < len(match); i++ {
+			n, _ := strconv.ParseFloat(match[i], 64) // only numbers match
+			sum += n
 		}
-		var err error
-		if *value, err = strconv.ParseFloat(m[1], 64); err != nil || *value == 0 {
-			return nil, fmt.Errorf("wrk: no request succeeded: %s", out)
-		}
+		return sum
 	}
-	if m := wrkErrors.FindStringSubmatch(out); m != nil {
-		for _, field := range m[1:] {
-			n, err := strconv.ParseFloat(field, 64)
-			if err != nil {
-				return nil, fmt.Errorf("wrk: %w", err)
-			}
-			s.errors += n
-		}
+	s := &wrkResult{rate: sumOf(wrkRate), requests: sumOf(wrkRequests), errors: sumOf(wrkErrors)}
+	if s.rate == 0 || s.requests == 0 {
+		return nil, fmt.Errorf("wrk: no request succeeded: %s", out)
 	}
-	return &s, nil
+	return s, nil
 }
 
 // measureHTTP measures the rate of requests with some headers. It also returns the errors and the processor time

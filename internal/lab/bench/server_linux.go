@@ -11,11 +11,11 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
@@ -74,7 +74,7 @@ func (r *serverRole) Run(ctx context.Context) error {
 	}
 	go acceptAll(bulk, s.serveBulk)
 	if r.UDPSessions {
-		go newUDPServer(r.Name).serve(udp)
+		go lab.ServeDatagrams(udp, newUDPServer(r.Name).serve)
 	} else {
 		go s.countDatagrams(udp)
 	}
@@ -211,8 +211,6 @@ func (s *server) countDatagrams(c net.PacketConn) {
 	for {
 		if _, _, err := c.ReadFrom(buf); err == nil {
 			s.datagrams.Add(1)
-		} else if errors.Is(err, net.ErrClosed) || errors.Is(err, os.ErrClosed) {
-			return
 		}
 	}
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/binary"
-	"errors"
 	"net"
 )
 
@@ -42,18 +41,13 @@ func newUDPServer(name byte) *udpServer {
 	return &udpServer{name: name, sessions: map[string]uint64{}}
 }
 
-// serve replies to requests until the socket is closed.
-func (s *udpServer) serve(c net.PacketConn) {
-	buf := make([]byte, 2048)
-	for {
-		n, client, err := c.ReadFrom(buf)
-		if errors.Is(err, net.ErrClosed) {
-			return
-		}
-		if request, ok := parseUDPMessage(buf[:n]); ok {
-			c.WriteTo(s.replyTo(request, client.String()).encode(), client)
-		}
+// serve returns the reply to a datagram. That is empty unless the datagram is a request.
+func (s *udpServer) serve(datagram []byte, client net.Addr) []byte {
+	request, ok := parseUDPMessage(datagram)
+	if !ok {
+		return nil
 	}
+	return s.replyTo(request, client.String()).encode()
 }
 
 func (s *udpServer) replyTo(request udpMessage, client string) udpMessage {

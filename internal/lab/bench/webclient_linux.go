@@ -166,6 +166,16 @@ func (s *slotServer) settings() (context.Context, chan struct{}, float64) {
 	return s.ctx, s.slots, s.speed
 }
 
+// takeRedirectedShare returns the share of the requests since the last call that their entry host has not served.
+func takeRedirectedShare(servers []*slotServer) float64 {
+	var requests, redirected uint64
+	for _, s := range servers {
+		requests += s.requests.Swap(0)
+		redirected += s.redirected.Swap(0)
+	}
+	return float64(redirected) / float64(max(requests, 1))
+}
+
 // serve serves a connection that has one request.
 func (s *slotServer) serve(c net.Conn) { s.serveRequest(c) }
 

@@ -184,7 +184,8 @@ func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result
 		})
 		defer at.Stop()
 	}
-	before, err := c.readMeters(balancer)
+	takeRedirectedShare(c.servers) // Health checks have come since the last run.
+	before, err := processCPU(c.processesOf(balancer))
 	if err != nil {
 		return r, cost{}, err
 	}
@@ -193,31 +194,17 @@ func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result
 	if err != nil {
 		return r, cost{}, err
 	}
-	after, err := c.readMeters(balancer)
+	after, err := processCPU(c.processesOf(balancer))
 	if err == nil && got.Failed > 0 && sc.Failing == 0 {
 		err = fmt.Errorf("%d requests failed: %s", got.Failed, got.FirstErr)
 	}
 	clients := client.Cmd.ProcessState.UserTime() + client.Cmd.ProcessState.SystemTime()
 	ended := float64(got.Served + got.Failed)
 	return got.Result, cost{
-		CPU:        1e6 * (after.cpu - before.cpu + clients.Seconds()) / ended,
-		Redirected: float64(after.redirected-before.redirected) / float64(max(after.requests-before.requests, 1)),
+		CPU:        1e6 * (after - before + clients.Seconds()) / ended,
+		Redirected: takeRedirectedShare(c.servers),
 		Failed:     float64(got.Failed) / ended,
 	}, errors.Join(err, c.Check())
-}
-
-// meters are the totals from which the cost of a run follows.
-type meters struct {
-	cpu                  float64 // seconds
-	requests, redirected uint64
-}
-
-func (c *webCluster) readMeters(balancer string) (m meters, err error) {
-	for _, s := range c.servers {
-		m.requests, m.redirected = m.requests+s.requests.Load(), m.redirected+s.redirected.Load()
-	}
-	m.cpu, err = processCPU(c.processesOf(balancer))
-	return m, err
 }
 
 // processesOf returns the processes that work for a balancer, except the client. The servers

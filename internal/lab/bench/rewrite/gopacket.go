@@ -43,17 +43,12 @@ func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
 	for i := range g.out {
 		g.out[i] = gopacket.NewSerializeBufferExpectedSize(Long, 0)
 	}
-	// One pair of ends is the other direction's key and this direction's value.
-	enter := func(from, back ends) {
-		src, dst, toSrc, toDst := from.src.Addr().As16(), from.dst.Addr().As16(), back.dst.Addr().As16(), back.src.Addr().As16()
-		var key tuple[A]
-		key = tuple[A]{A(src[16-len(key.src):]), A(dst[16-len(key.dst):]), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
-		g.table[key] = header.PackedTuple{Src: header.AddrWords(&toSrc), Dst: header.AddrWords(&toDst), SrcPort: back.dst.Port(), DstPort: back.src.Port()}
-	}
 	for i := range n.flows {
-		there, back := n.arriving(&n.flows[i], request), n.arriving(&n.flows[i], reply)
-		enter(there, back)
-		enter(back, there)
+		for _, dir := range []direction{request, reply} {
+			from := n.arriving(&n.flows[i], dir)
+			key := tuple[A]{A(from.src.Addr().AsSlice()), A(from.dst.Addr().AsSlice()), layers.TCPPort(from.src.Port()), layers.TCPPort(from.dst.Port())}
+			g.table[key] = n.leaving(&n.flows[i], dir).packed()
+		}
 	}
 	add(Gopacket, g.serialize)
 	add(InPlace, g.patch)
