@@ -15,6 +15,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"hash/crc32"
+	"iter"
 	"net/netip"
 	"slices"
 	"strings"
@@ -337,12 +338,14 @@ func Fragment(pkt []byte, mtu int) [][]byte {
 
 func fragment4(pkt header.IPv4, mtu int) (frags [][]byte) {
 	head, body := pkt[:pkt.HeaderLen()], pkt.Payload()
-	for _, c := range splitPayload(len(body), mtu-len(head)) {
-		f := header.IPv4(append(slices.Clone(head), body[c.from:c.to]...))
+	offset := 0
+	for piece := range splitPayload(body, mtu-len(head)) {
+		f := header.IPv4(append(slices.Clone(head), piece...))
 		f.SetTotalLen(len(f))
-		f.SetFragment(false, c.to < len(body), c.from)
+		f.SetFragment(false, offset+len(piece) < len(body), offset)
 		f.ComputeChecksum()
 		frags = append(frags, f)
+		offset += len(piece)
 	}
 	return frags
 }
@@ -352,13 +355,15 @@ func fragment6(pkt []byte, mtu int) (frags [][]byte) {
 	proto := pkt[next]
 	body := pkt[head:]
 	id := crc32.ChecksumIEEE(pkt)
-	for _, c := range splitPayload(len(body), mtu-head-header.IPv6FragmentLen) {
+	offset := 0
+	for piece := range splitPayload(body, mtu-head-header.IPv6FragmentLen) {
 		f := append(slices.Clone(pkt[:head]), make([]byte, header.IPv6FragmentLen)...)
 		f[next] = header.ProtoFragment
-		header.PutIPv6Fragment(f[head:], proto, c.from, c.to < len(body), id)
-		f = append(f, body[c.from:c.to]...)
+		header.PutIPv6Fragment(f[head:], proto, offset, offset+len(piece) < len(body), id)
+		f = append(f, piece...)
 		header.IPv6(f).SetPayloadLen(len(f) - header.IPv6Len)
 		frags = append(frags, f)
+		offset += len(piece)
 	}
 	return frags
 }
@@ -382,21 +387,9 @@ func unfragmentable(pkt []byte) (next, length int) {
 	}
 }
 
-// A piece is a part of a payload, from one offset up to another.
-type piece struct{ from, to int }
-
-// splitPayload divides n bytes into pieces of at most size bytes, all but the last of which
-// are a multiple of eight long.
-func splitPayload(n, size int) (pieces []piece) {
-	size &^= 7
-	if size <= 0 {
-		panic("dprtest: the MTU leaves no room for eight bytes of payload")
-	}
-	for from := 0; from < n; from += size {
-		pieces = append(pieces, piece{from, min(from+size, n)})
-	}
-	return pieces
-}
+// splitPayload divides a payload into pieces of at most size bytes, all but the last of which
+// are a multiple of eight long. It panics if there is no room for eight.
+func splitPayload(payload []byte, size int) iter.Seq[[]byte] { return slices.Chunk(payload, size&^7) }
 
 func mustParse(pkt []byte) *header.Packet {
 	p := new(header.Packet)

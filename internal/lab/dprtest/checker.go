@@ -310,21 +310,14 @@ func describeLayer(layer gopacket.Layer) string {
 	return ""
 }
 
-// Diff describes how two packets differ: the layers that differ, before and after, and the
-// bytes. It returns an empty string if they are equal. The text is for people and may
-// change.
+// Diff describes two packets, and lists the bytes that differ. It returns an empty string if they are equal.
+// The text is for people and may change.
 func Diff(want, got []byte) string {
 	if string(want) == string(got) {
 		return ""
 	}
 	var b strings.Builder
 	fmt.Fprintf(&b, "want %s\n got %s\n", Describe(want), Describe(got))
-	w, g := layerStrings(want), layerStrings(got)
-	for i := range max(len(w), len(g)) {
-		if layerAt(w, i) != layerAt(g, i) {
-			fmt.Fprintf(&b, "- %s\n+ %s\n", layerAt(w, i), layerAt(g, i))
-		}
-	}
 	for i := 0; i < min(len(want), len(got)); i++ {
 		if from := i; want[i] != got[i] {
 			for i < min(len(want), len(got)) && want[i] != got[i] {
@@ -333,22 +326,5 @@ func Diff(want, got []byte) string {
 			fmt.Fprintf(&b, "bytes %d to %d: want %x, got %x\n", from, i-1, want[from:i], got[from:i])
 		}
 	}
-	if len(want) != len(got) {
-		fmt.Fprintf(&b, "length: want %d, got %d bytes\n", len(want), len(got))
-	}
 	return b.String()
-}
-
-func layerStrings(pkt []byte) (s []string) {
-	for _, layer := range gopacket.NewPacket(pkt, firstLayer(pkt), gopacket.NoCopy).Layers() {
-		s = append(s, gopacket.LayerString(layer))
-	}
-	return s
-}
-
-func layerAt(s []string, i int) string {
-	if i < len(s) {
-		return s[i]
-	}
-	return "nothing"
 }

@@ -112,8 +112,7 @@ func TestDiff(t *testing.T) {
 	require.Contains(t, diff, "seq 1000")
 	require.Contains(t, diff, "seq 1001")
 	require.Contains(t, diff, "bytes 27 to 27: want e8, got e9\n")
-	require.NotContains(t, diff, "IPv4\t", "equal layers are left out")
-	require.Contains(t, dprtest.Diff(a, a[:40]), "length: want 44, got 40 bytes")
+	require.Regexp(t, `^want .*, 44 bytes\n got .*, 40 bytes\n$`, dprtest.Diff(a, a[:40]))
 }
 
 // Check, Describe and Diff must not fail on arbitrary bytes, and fragments of a valid

@@ -29,7 +29,6 @@ type Endpoint struct {
 	ready    [][]byte        // the packets that have arrived, oldest first
 	inFlight []delayedPacket // sorted by time of arrival, then by order of sending
 	timer    *time.Timer
-	free     [][]byte // buffers to reuse
 	closed   bool
 }
 
@@ -161,11 +160,7 @@ func (e *Endpoint) deliver(pkt []byte, delay time.Duration, queue int) {
 	if e.closed || len(e.ready)+len(e.inFlight) >= queue {
 		return
 	}
-	var buf []byte
-	if last := len(e.free) - 1; last >= 0 {
-		buf, e.free = e.free[last], e.free[:last]
-	}
-	buf = append(buf[:0], pkt...)
+	buf := slices.Clone(pkt)
 	if delay == 0 {
 		e.ready = append(e.ready, buf)
 		e.arrived.Signal()
@@ -229,7 +224,6 @@ func (e *Endpoint) Read(pkts []dpr.Packet) (int, error) {
 				n++
 			}
 		}
-		e.free = append(e.free, e.ready[:taken]...)
 		e.ready = slices.Delete(e.ready, 0, taken)
 	}
 	return n, nil
@@ -259,6 +253,6 @@ func (e *Endpoint) closeQueue() {
 	if e.timer != nil {
 		e.timer.Stop()
 	}
-	e.ready, e.inFlight, e.free = nil, nil, nil
+	e.ready, e.inFlight = nil, nil
 	e.arrived.Broadcast()
 }

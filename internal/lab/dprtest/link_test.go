@@ -116,23 +116,18 @@ func TestWhatCannotBeSent(t *testing.T) {
 		"the receiver's MTU counts too")
 }
 
+// The bound includes the packets that are on their way.
 func TestQueueIsBounded(t *testing.T) {
-	_, client, server := pair(t, dprtest.Link{Queue: 10})
-	for i := range 15 {
-		write(t, client, numbered(i))
-	}
-	got := read(t, server)
-	require.Len(t, got, 10)
-	require.Equal(t, 9, number(got[9]), "the newest are dropped")
-}
-
-func TestQueueBoundsWhatIsOnItsWay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, client, server := pair(t, dprtest.Link{Queue: 10, Delay: time.Second})
-		for i := range 15 {
-			write(t, client, numbered(i))
+		for _, delay := range []time.Duration{0, time.Second} {
+			_, client, server := pair(t, dprtest.Link{Queue: 10, Delay: delay})
+			for i := range 15 {
+				write(t, client, numbered(i))
+			}
+			got := read(t, server)
+			require.Len(t, got, 10, delay)
+			require.Equal(t, 9, number(got[9]), "the newest are dropped")
 		}
-		require.Len(t, read(t, server), 10)
 	})
 }
 
@@ -326,14 +321,4 @@ func TestLinksAreValidated(t *testing.T) {
 		require.ErrorContains(t, e.SetLink(link), want)
 	}
 	join(t, n, dprtest.Link{}, client4.Addr()) // the refused endpoint left nothing behind
-}
-
-func TestForwardsWithoutAllocation(t *testing.T) {
-	_, client, server := pair(t, dprtest.Link{})
-	pkt := numbered(1)
-	out, in := []dpr.Packet{{Buf: pkt, Len: len(pkt)}}, dpr.NewPackets(4, 100)
-	require.Zero(t, testing.AllocsPerRun(100, func() {
-		client.Write(out)
-		server.Read(in)
-	}))
 }
