@@ -3,6 +3,7 @@
 package lab
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -31,11 +32,10 @@ type Lab struct {
 	name string // begins the names of its namespaces and folders
 
 	mu       sync.Mutex
-	segments *Host           // the namespace with the bridges
-	bridges  map[string]bool // the segments made so far
-	ports    int             // the number of interfaces made so far
-	hosts    []*Host         // all namespaces, including that of the segments
-	dirs     []string        // its temporary folders
+	segments *Host    // the namespace with the bridges
+	ports    int      // the number of interfaces made so far
+	hosts    []*Host  // all namespaces, including that of the segments
+	dirs     []string // its temporary folders
 	closed   bool
 }
 
@@ -64,7 +64,7 @@ var labCount atomic.Uint32
 // nothing of the new one is left. The lab must be closed.
 func New() (*Lab, error) {
 	removeLeftovers()
-	l := &Lab{name: fmt.Sprintf("%s%d.%d", namePrefix, os.Getpid(), labCount.Add(1)), bridges: map[string]bool{}}
+	l := &Lab{name: fmt.Sprintf("%s%d.%d", namePrefix, os.Getpid(), labCount.Add(1))}
 	var err error
 	if l.segments, err = l.addNamespace(segmentsName); err != nil {
 		return nil, err
@@ -190,13 +190,8 @@ func (l *Lab) Unplug(h *Host, i int, p Port) (plug func() error, err error) {
 
 // attachPort creates the i-th interface of h and connects it to its segment.
 func (l *Lab) attachPort(h *Host, i int, p Port) error {
-	if p.Segment == "" {
-		p.Segment = LAN
-	}
-	if p.MTU == 0 {
-		p.MTU = defaultMTU
-	}
-	bridge, err := l.segment(p.Segment)
+	p.MTU = cmp.Or(p.MTU, defaultMTU)
+	bridge, err := l.segment(cmp.Or(p.Segment, LAN))
 	if err != nil {
 		return err
 	}
@@ -245,10 +240,9 @@ const maxMTU = 65535
 
 // segment returns the bridge of a segment, and creates it if necessary.
 func (l *Lab) segment(name string) (netlink.Link, error) {
-	if l.bridges[name] {
-		return l.segments.nl.LinkByName(name)
+	if bridge, err := l.segments.nl.LinkByName(name); err == nil {
+		return bridge, nil
 	}
-	l.bridges[name] = true
 	return l.segments.addBridge(name)
 }
 
@@ -259,14 +253,11 @@ func newNamespace(name string) (ns netns.NsHandle, err error) {
 	if err := mountNamespaceDir(); err != nil {
 		return ns, fmt.Errorf("%s: %w", namespaceDir, err)
 	}
-	outer := inNamespace(ns, func() error {
+	err = inNamespace(ns, func() (err error) {
 		ns, err = netns.NewNamed(name)
 		return err
 	})
-	if outer != nil {
-		return netns.None(), outer
-	}
-	return ns, nil
+	return ns, err
 }
 
 // inNamespace runs f on a locked thread, in ns unless that is none. It returns the thread

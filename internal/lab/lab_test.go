@@ -26,11 +26,6 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// serveEcho sends back what it reads.
-func serveEcho(t *testing.T, h *Host, address string) {
-	ServeForTest(t.Context(), t, h.ListenForTest(t, "tcp", address), func(c net.Conn) { _, _ = io.Copy(c, c) })
-}
-
 // echo sends size bytes and returns how many come back.
 func echo(t *testing.T, h *Host, address string, size int) int {
 	t.Helper()
@@ -49,21 +44,6 @@ func echo(t *testing.T, h *Host, address string, size int) int {
 	require.NoError(t, err)
 	require.NoError(t, <-sent)
 	return int(n)
-}
-
-func TestHostsReachEachOther(t *testing.T) {
-	l := NewForTest(t)
-	a, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64"))
-	require.NoError(t, err)
-	b, err := l.AddHost("b", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
-	require.NoError(t, err)
-	for _, addr := range []netip.Addr{b.Addr4(), b.Addr6()} {
-		address := netip.AddrPortFrom(addr, 80).String()
-		serveEcho(t, b, address)
-		require.Equal(t, 100_000, echo(t, a, address, 100_000))
-	}
-	_, err = a.DialContext(t.Context(), "tcp", "localhost:80")
-	require.ErrorContains(t, err, "unable to parse IP")
 }
 
 func TestOwnPortIsNotShared(t *testing.T) {
@@ -118,12 +98,14 @@ func TestRouterWithSmallerMTU(t *testing.T) {
 	}
 	for _, addr := range []netip.Addr{server.Addr4(), server.Addr6()} {
 		address := netip.AddrPortFrom(addr, 80).String()
-		serveEcho(t, server, address)
+		ServeForTest(t.Context(), t, server.ListenForTest(t, "tcp", address), func(c net.Conn) { _, _ = io.Copy(c, c) })
 		require.Equal(t, 100_000, echo(t, client, address, 100_000))
 		routes, err := client.Netlink().RouteGet(addr.AsSlice())
 		require.NoError(t, err)
 		require.Equal(t, 1400, routes[0].MTU, "the client has learnt the path's MTU")
 	}
+	_, err = client.DialContext(t.Context(), "tcp", "localhost:80")
+	require.ErrorContains(t, err, "unable to parse IP")
 }
 
 func TestStartInNamespace(t *testing.T) {

@@ -24,24 +24,7 @@ import (
 func Available() error { return available() }
 
 var available = sync.OnceValue(func() error {
-	err := inNamespace(netns.None(), func() error {
-		ns, err := netns.New()
-		if err != nil {
-			return fmt.Errorf("lab: new network namespace (needs CAP_SYS_ADMIN): %w", err)
-		}
-		defer ns.Close()
-		attrs := netlink.NewLinkAttrs()
-		attrs.Name = "probe0"
-		if err := netlink.LinkAdd(&netlink.Veth{LinkAttrs: attrs, PeerName: "probe1"}); err != nil {
-			return fmt.Errorf("lab: veth (needs CAP_NET_ADMIN and the veth module): %w", err)
-		}
-		attrs.Name = "probe2"
-		if err := netlink.LinkAdd(&netlink.Bridge{LinkAttrs: attrs}); err != nil {
-			return fmt.Errorf("lab: bridge (needs the bridge module): %w", err)
-		}
-		return nil
-	})
-	if err != nil {
+	if err := probeLink(func(netlink.Link) netlink.Link { return &netlink.Bridge{Name: "probe2"} }); err != nil {
 		return err
 	}
 	// A named namespace is a mount, which needs another capability.
@@ -108,22 +91,30 @@ var NFTables Need = sync.OnceValue(func() error {
 
 // Macvlan is needed for interfaces of that kind.
 var Macvlan Need = sync.OnceValue(func() error {
+	return probeLink(func(veth netlink.Link) netlink.Link {
+		return &netlink.Macvlan{Name: "probe2", ParentIndex: veth.Attrs().Index}
+	})
+})
+
+// probeLink adds a pair of veths to a new namespace, and then the interface that next returns.
+func probeLink(next func(veth netlink.Link) netlink.Link) error {
 	return inNamespace(netns.None(), func() error {
 		ns, err := netns.New()
 		if err != nil {
-			return err
+			return fmt.Errorf("lab: new network namespace (needs CAP_SYS_ADMIN): %w", err)
 		}
 		defer ns.Close()
-		parent := &netlink.Veth{Name: "probe0", PeerName: "probe1"}
-		if err := netlink.LinkAdd(parent); err != nil {
-			return err
+		veth := &netlink.Veth{Name: "probe0", PeerName: "probe1"}
+		if err := netlink.LinkAdd(veth); err != nil {
+			return fmt.Errorf("lab: veth (needs CAP_NET_ADMIN and the veth module): %w", err)
 		}
-		if err := netlink.LinkAdd(&netlink.Macvlan{Name: "probe2", ParentIndex: parent.Index}); err != nil {
-			return fmt.Errorf("lab: macvlan (needs the macvlan module): %w", err)
+		link := next(veth)
+		if err := netlink.LinkAdd(link); err != nil {
+			return fmt.Errorf("lab: %s (needs the %[1]s module): %w", link.Type(), err)
 		}
 		return nil
 	})
-})
+}
 
 var probeRouters = sync.OnceValue(func() error {
 	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
