@@ -1,7 +1,6 @@
 package treelint
 
 import (
-	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -21,21 +20,18 @@ var clockless = patterns{"./lb/...", "./internal/flow/flowtable", "./internal/pa
 var clocks = []string{"After", "AfterFunc", "NewTicker", "NewTimer", "Now", "Since", "Sleep", "Tick", "Until"}
 
 func TestNoClock(t *testing.T) {
-	var lines []string
 	eachFile(t, 0, func(pkg string, f *ast.File) {
 		if !clockless.match(pkg) {
 			return
 		}
 		for _, use := range clockUses(f) {
-			lines = append(lines, fmt.Sprintf("%s must not use time.%s: time is an argument there", pkg, use))
+			t.Errorf("%s must not use time.%s: time is an argument there", pkg, use)
 		}
 	})
-	report(t, lines)
 }
 
 // The state machine is tested by simulation, which is worth nothing if anything in it runs by itself.
 func TestClusterStartsNoGoroutine(t *testing.T) {
-	var lines []string
 	eachFile(t, 0, func(pkg string, f *ast.File) {
 		if pkg != "./internal/cluster" {
 			return
@@ -43,12 +39,11 @@ func TestClusterStartsNoGoroutine(t *testing.T) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			switch n.(type) {
 			case *ast.GoStmt, *ast.ChanType:
-				lines = append(lines, pkg+" must have no go statement and no channel: ask the driver with a Request")
+				t.Error(pkg + " must have no go statement and no channel: ask the driver with a Request")
 			}
 			return true
 		})
 	})
-	report(t, lines)
 }
 
 func TestClockUses(t *testing.T) {
@@ -111,7 +106,6 @@ func TestLibraryCatchesPanicsOfItsGoroutines(t *testing.T) {
 			library[queue[0]], queue = true, append(queue, g[queue[0]]...)
 		}
 	}
-	var lines []string
 	eachNamedFile(t, 0, func(pkg, name string, f *ast.File) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			_, starts := n.(*ast.GoStmt)
@@ -120,11 +114,10 @@ func TestLibraryCatchesPanicsOfItsGoroutines(t *testing.T) {
 				starts = ok && method.Sel.Name == "Go" && len(call.Args) == 1
 			}
 			if starts && library[pkg] && exempt[pkg+"/"+name] == "" {
-				lines = append(lines, fmt.Sprintf("%s/%s starts a goroutine: use a panics.Group", pkg, name))
+				t.Errorf("%s/%s starts a goroutine: use a panics.Group", pkg, name)
 			}
 			return true
 		})
 	})
 	require.True(t, library["./internal/eligibility/probe"])
-	report(t, lines)
 }

@@ -51,18 +51,8 @@ func receiver(d *ast.FuncDecl) (of string, ok bool) {
 	if d.Recv == nil {
 		return "", true
 	}
-	expr := d.Recv.List[0].Type
-	if star, ok := expr.(*ast.StarExpr); ok {
-		expr = star.X
-	}
-	switch generic := expr.(type) {
-	case *ast.IndexExpr:
-		expr = generic.X
-	case *ast.IndexListExpr:
-		expr = generic.X
-	}
-	name, ok := expr.(*ast.Ident)
-	return name.Name + ".", ok && name.IsExported()
+	name := typeName(d.Recv.List[0].Type)
+	return name + ".", token.IsExported(name)
 }
 
 func uncommentedIn(spec ast.Spec, group bool) (names []string) {

@@ -26,7 +26,7 @@ var notRunnable = []string{"dpr/capture", "dpr/raw", "dpr/tun"}
 func publicExamples(t *testing.T, positions *token.FileSet) map[string][]*doc.Example {
 	byFolder := make(map[string][]*doc.Example)
 	for _, dir := range tracked(t) {
-		if strings.HasPrefix(dir, "examples/") || slices.Contains(strings.Split(dir, "/"), "internal") {
+		if strings.HasPrefix(dir, "examples/") || isInternal(dir) {
 			continue
 		}
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
@@ -107,16 +107,14 @@ var onlyValues = []string{"dpr/control", "dpr/flowstate"}
 
 // Each public package shows how it is used, in an example whose output go test checks.
 func TestPublicPackagesHaveExamples(t *testing.T) {
-	var broken []string
 	for dir, examples := range publicExamples(t, token.NewFileSet()) {
 		runs := slices.ContainsFunc(examples, func(e *doc.Example) bool { return e.Output != "" })
 		switch {
 		case slices.Contains(onlyValues, dir):
 		case len(examples) == 0:
-			broken = append(broken, dir+" has no Example function")
+			t.Error(dir + " has no Example function")
 		case !runs && !slices.Contains(notRunnable, dir):
-			broken = append(broken, dir+" has no Example function with an Output comment")
+			t.Error(dir + " has no Example function with an Output comment")
 		}
 	}
-	report(t, broken)
 }

@@ -59,6 +59,7 @@ var unstable = patterns{"gvisor.dev/...", "golang.org/x/exp/...", "k8s.io/..."}
 // A modFile is what "go mod edit" or "go work edit" says about a file.
 type modFile struct {
 	Go      string
+	Module  struct{ Path string }
 	Require []struct {
 		Path, Version string
 		Indirect      bool

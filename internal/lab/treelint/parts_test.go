@@ -31,21 +31,19 @@ var nodeParts = patterns{
 // node hands none a way back into the router: no pointer, method or closure.
 func TestPartsDoNotPointIntoTheNode(t *testing.T) {
 	var node []*ast.File
-	var lines []string
 	eachFile(t, 0, func(pkg string, f *ast.File) {
 		switch {
 		case pkg == "./internal/node/controlplane":
 			node = append(node, f)
 		case nodeParts.match(pkg):
 			for _, pointer := range findSharedLocks(f) {
-				lines = append(lines, pkg+" has a "+pointer+": a part owns its locks, and gets values")
+				t.Error(pkg + " has a " + pointer + ": a part owns its locks, and gets values")
 			}
 		}
 	})
 	for _, leak := range findLeaks(node, nodeParts) {
-		lines = append(lines, "./internal/node/controlplane passes "+leak+": give the part a value, or another part")
+		t.Error("./internal/node/controlplane passes " + leak + ": give the part a value, or another part")
 	}
-	report(t, lines)
 }
 
 // findSharedLocks returns the types of the fields and parameters that point to something of package sync or atomic.

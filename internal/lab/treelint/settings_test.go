@@ -19,17 +19,15 @@ var goName = regexp.MustCompile(`[a-z,] (Addrs?|AliasPrefixes|Cluster|Datapath|I
 func TestAdviceNamesTheFilesSettings(t *testing.T) {
 	skip.Long(t, "it reads the whole tree")
 	routers := []string{"./dpr/node", "./internal/node/supervisor", "./internal/node/controlplane", "./internal/node/controlplane/pickers", "./internal/node/controlplane/userfunc", "./internal/node/spec", "./internal/platform/native", "./internal/datapath/bpf", "./loadinfo", "./internal/eligibility", "./internal/linux/network", "./internal/datapath/userspace", "./internal/command", "./internal/command/config", "./internal/command/daemon", "./internal/command/client", "./internal/inspect", "./internal/inspect/doctor"}
-	var lines []string
 	eachFile(t, parser.SkipObjectResolution, func(pkg string, f *ast.File) {
 		if !slices.Contains(routers, pkg) {
 			return
 		}
 		ast.Inspect(f, func(n ast.Node) bool {
 			if text, ok := n.(*ast.BasicLit); ok && text.Kind == token.STRING && goName.MatchString(text.Value) {
-				lines = append(lines, pkg+": "+text.Value+" must name the setting as carom.yaml does")
+				t.Error(pkg + ": " + text.Value + " must name the setting as carom.yaml does")
 			}
 			return true
 		})
 	})
-	report(t, lines)
 }

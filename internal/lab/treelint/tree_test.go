@@ -61,10 +61,7 @@ func readTree(t *testing.T) graph {
 // modulePath returns the module's path from go.mod.
 func modulePath(t *testing.T) string {
 	t.Helper()
-	line, _, _ := strings.Cut(read(t, "go.mod"), "\n")
-	path, ok := strings.CutPrefix(line, "module ")
-	require.True(t, ok, "go.mod begins with its module line")
-	return strings.TrimSpace(path)
+	return readModFile(t, "go.mod").Module.Path
 }
 
 // eachFile parses the Go files of the tree, without tests, for all platforms. It calls fn
