@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -97,20 +98,16 @@ func (r *result) addClient(m *clientProgress) {
 	}
 	r.seconds = max(r.seconds, m.Seconds)
 	r.PerSecond = float64(r.Requests-r.Failed) / max(r.seconds, 1e-3)
-	if m.FirstError != "" && r.firstError == "" {
-		r.firstError = m.FirstError
-	}
+	r.firstError = cmp.Or(r.firstError, m.FirstError)
 }
 
 // print writes the table and the figures below it.
 func (r *result) print(w io.Writer) {
 	fmt.Fprintln(w, titles)
-	for _, h := range r.Hosts {
-		fmt.Fprintln(w, h.row())
-	}
 	total := max(1, r.Requests)
 	redirected := 0
 	for _, h := range r.Hosts {
+		fmt.Fprintln(w, h.row())
 		redirected += h.RedirectedOut
 	}
 	fmt.Fprintf(w, "\nrequests %d, failed %d, replies from a wrong address %d\n", r.Requests, r.Failed, r.WrongSource)
