@@ -43,6 +43,9 @@ var sysctls = map[string]string{
 
 // newCluster creates the hosts. By default they are on the client's network.
 func newCluster(ctx context.Context, cfg launch.Config) (c cluster, err error) {
+	if err := lab.Available(); err != nil {
+		return c, err
+	}
 	cfg.Sysctls = sysctls
 	if cfg.Port == nil {
 		cfg.Port = func(i int) lab.Port { return port(0, i+1) }

@@ -37,9 +37,6 @@ func runInstructions(ctx context.Context, o *options) (*report, error) {
 	if name, _ := os.Hostname(); name != "guest" {
 		return nil, errors.New("only a guest counts instructions: run " + command)
 	}
-	if err := lab.Available(); err != nil {
-		return nil, err
-	}
 	contestants := []forwarder{
 		{name: direct, setUp: setUpDirect}, {name: oneHop, setUp: setUpOneHop}, {name: ipvs, setUp: setUpIPVS},
 		{name: caromL2, setUp: setUpRedirect}, {name: caromLocal, setUp: setUpLocal},

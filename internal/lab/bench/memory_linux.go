@@ -7,13 +7,12 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
 // runMemory measures the footprint of HAProxy and of the routers, before and after many connections.
 func runMemory(ctx context.Context, o *options) (_ *report, err error) {
-	if err := errors.Join(lab.Available(), checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {
+	if err := errors.Join(checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {
 		return nil, err
 	}
 	columns := []string{haproxy, caromL2, userspaceL2}

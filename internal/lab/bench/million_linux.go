@@ -10,7 +10,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
@@ -33,9 +32,6 @@ type millionRun struct {
 // runMillion opens a crowd of connections on three hosts, and restarts each router. Then the first host dies and returns.
 // The hosts' tables are so large that a standby has room for the flows of two hosts.
 func runMillion(ctx context.Context, o *options) (_ *report, err error) {
-	if err := lab.Available(); err != nil {
-		return nil, err
-	}
 	connections := cmp.Or(o.connections, 1_000_000)
 	maxFlows := max(1<<bits.Len(uint(connections)), 4096)
 	c, err := newFaultCluster(ctx, o, &event{hosts: 3, maxFlows: maxFlows})

@@ -11,7 +11,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"sync"
 	"syscall"
 	"time"
 
@@ -282,16 +281,14 @@ func (c *Cluster) PowerOff(h *lab.Host) error {
 
 // stopIf stops some children, all at the same time. It ignores the errors of those that have ended before.
 func (c *Cluster) stopIf(sig syscall.Signal, match func(*Child) bool) error {
-	errs := make([]error, len(c.children))
-	var stopping sync.WaitGroup
-	for i, child := range c.children {
-		if match(child) && !child.HasEnded() {
-			stopping.Go(func() { errs[i] = child.Stop(sig, stopGrace) })
+	err := lab.InParallel(len(c.children), func(i int) error {
+		if child := c.children[i]; match(child) && !child.HasEnded() {
+			return child.Stop(sig, stopGrace)
 		}
-	}
-	stopping.Wait()
+		return nil
+	})
 	c.children = slices.DeleteFunc(c.children, match)
-	return errors.Join(errs...)
+	return err
 }
 
 // Close stops the routers, then the other children, and closes the lab. It may be called more than once.
