@@ -11,21 +11,14 @@ import (
 	"strings"
 )
 
-// A spec is a name with parameters, such as "pareto:alpha=1.5".
-type spec struct {
-	name   string
-	params map[string]float64
-}
-
-// parseSpec parses a name with parameters. known maps each name to its parameters and their
-// defaults.
-func parseSpec(field, text string, known map[string]map[string]float64) (spec, error) {
+// parseSpec parses a name with parameters, such as "pareto:alpha=1.5". known maps each name to its parameters
+// and their defaults.
+func parseSpec(field, text string, known map[string]map[string]float64) (name string, params map[string]float64, err error) {
 	name, list, _ := strings.Cut(text, ":")
 	params, ok := known[name]
 	if !ok {
-		return spec{}, fmt.Errorf("%s: there is no %q: use %s", field, name, strings.Join(names(known), ", "))
+		return "", nil, fmt.Errorf("%s: there is no %q: use %s", field, name, strings.Join(names(known), ", "))
 	}
-	s := spec{name, params}
 	for pair := range strings.SplitSeq(list, ",") {
 		if pair == "" {
 			continue
@@ -33,12 +26,12 @@ func parseSpec(field, text string, known map[string]map[string]float64) (spec, e
 		key, value, _ := strings.Cut(pair, "=")
 		x, err := strconv.ParseFloat(value, 64)
 		if _, takes := params[key]; !takes || err != nil {
-			return spec{}, fmt.Errorf("%s: %s does not take %q: use %s=NUMBER",
+			return "", nil, fmt.Errorf("%s: %s does not take %q: use %s=NUMBER",
 				field, name, pair, strings.Join(names(params), "=NUMBER, "))
 		}
-		s.params[key] = x
+		params[key] = x
 	}
-	return s, nil
+	return name, params, nil
 }
 
 func names[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
@@ -47,10 +40,10 @@ func names[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) 
 type service func(r *rand.Rand) float64
 
 func parseService(text string) (service, error) {
-	s, err := parseSpec("service", text, map[string]map[string]float64{
+	name, params, err := parseSpec("service", text, map[string]map[string]float64{
 		"exp": {}, "fixed": {}, "uniform": {}, "pareto": {"alpha": 1.5}, "bimodal": {"share": 0.1, "ratio": 10},
 	})
-	switch s.name {
+	switch name {
 	case "exp":
 		return (*rand.Rand).ExpFloat64, nil
 	case "fixed":
@@ -58,9 +51,9 @@ func parseService(text string) (service, error) {
 	case "uniform":
 		return func(r *rand.Rand) float64 { return 0.5 + r.Float64() }, nil
 	case "pareto":
-		return pareto(s.params["alpha"])
+		return pareto(params["alpha"])
 	case "bimodal":
-		return bimodal(s.params["share"], s.params["ratio"])
+		return bimodal(params["share"], params["ratio"])
 	}
 	return nil, err
 }
@@ -90,24 +83,24 @@ func bimodal(share, ratio float64) (service, error) {
 type entry func(r *rand.Rand) int
 
 func parseEntry(text string, hosts int) (entry, error) {
-	s, err := parseSpec("entry", text, map[string]map[string]float64{
+	name, params, err := parseSpec("entry", text, map[string]map[string]float64{
 		"uniform": {}, "zipf": {"s": 1}, "one": {}, "resolvers": {"n": 20, "s": 1},
 	})
-	switch s.name {
+	switch name {
 	case "uniform":
 		return func(r *rand.Rand) int { return r.IntN(hosts) }, nil
 	case "zipf", "resolvers":
-		if x := s.params["s"]; !(x >= 0 && x <= 100) {
-			return nil, fmt.Errorf("entry: %s: s %g is not from 0 to 100", s.name, x)
+		if x := params["s"]; !(x >= 0 && x <= 100) {
+			return nil, fmt.Errorf("entry: %s: s %g is not from 0 to 100", name, x)
 		}
-		n, given := s.params["n"]
+		n, given := params["n"]
 		if !given {
-			return zipf(s.params["s"], hosts), nil
+			return zipf(params["s"], hosts), nil
 		}
 		if !(n >= 1 && n <= 1e6) {
 			return nil, fmt.Errorf("entry: resolvers: n %g is not from 1 to 1e6", n)
 		}
-		cache := zipf(s.params["s"], int(n))
+		cache := zipf(params["s"], int(n))
 		return func(r *rand.Rand) int { return cache(r) % hosts }, nil
 	case "one":
 		return func(*rand.Rand) int { return 0 }, nil

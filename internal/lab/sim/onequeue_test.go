@@ -38,7 +38,7 @@ func TestSpeeds(t *testing.T) {
 	require.InEpsilon(t, (1/0.6+(2/0.2+1/0.6)/2*3)/4, run(t, sc).Mean, 0.2, "a quarter of the time as before, then one at half the speed")
 }
 
-// TestArrivals checks that a real cluster gets the same connections as the simulator.
+// TestArrivals checks that a real cluster gets the same connections as the simulator, whatever the policy.
 func TestArrivals(t *testing.T) {
 	sc := Scenario{Hosts: 3, Load: 0.5, Length: 300, Warm: -1, Policy: "stay", Entry: "resolvers:n=5", Crowd: Crowd{At: 10, For: 20, Times: 2}}
 	arrivals, err := sc.Arrivals()
@@ -48,6 +48,8 @@ func TestArrivals(t *testing.T) {
 		n++
 		require.Less(t, a.Entry, 3)
 	}
+	require.EqualValues(t, run(t, sc).Arrived, n)
+	sc.Policy = "random"
 	require.EqualValues(t, run(t, sc).Arrived, n)
 	sc.Hosts = -1
 	_, err = sc.Arrivals()
