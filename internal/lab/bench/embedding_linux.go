@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -27,15 +26,14 @@ import (
 // commandConfig leaves the policy and the state at their defaults, as an operator would.
 const commandConfig = `id: %[1]s
 addr: "%[2]v"
-weight: %[3]d
-peers: ["%[4]s"]
-keys: [{secret: "%[5]s"}]
-socket: %[6]s
-pin: %[7]s
-datapath: %[8]s
+peers: ["%[3]s"]
+keys: [{secret: "%[4]s"}]
+socket: %[5]s
+pin: %[6]s
+datapath: %[7]s
 services:
-  - {name: tcp, port: [%[9]d, %[10]d]}
-  - {name: udp, protocol: udp, port: %[11]d}
+  - {name: tcp, port: [%[8]d, %[9]d]}
+  - {name: udp, protocol: udp, port: %[10]d}
 `
 
 // commandExample is the folder of the command carom, among the examples.
@@ -52,7 +50,7 @@ func buildExample(ctx context.Context, dir, name string) (string, error) {
 }
 
 // startCommands runs the command carom on each host, and waits until all reach each other. Of a host's role, it heeds the
-// ID, Addr, Peers, Weight and Userspace.
+// ID, Addr, Peers and Userspace.
 func (c *cluster) startCommands(program string, role func(i int) *nodeRole) error {
 	dir, err := c.TempDir()
 	if err != nil {
@@ -74,7 +72,7 @@ func (c *cluster) startCommands(program string, role func(i int) *nodeRole) erro
 			peers = append(peers, p.Addr().String())
 		}
 		file := filepath.Join(dir, h.Name())
-		config := fmt.Appendf(nil, commandConfig, r.ID, r.Addr, *cmp.Or(r.Weight, new(100)), strings.Join(peers, `", "`), clusterKey,
+		config := fmt.Appendf(nil, commandConfig, r.ID, r.Addr, strings.Join(peers, `", "`), clusterKey,
 			socket(i), filepath.Join(pins, h.Name()+"-pin"), datapath, httpPort, bulkPort, udpPort)
 		if err := os.WriteFile(file, config, 0o600); err != nil {
 			return err

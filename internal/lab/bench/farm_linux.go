@@ -53,6 +53,17 @@ func newFarm(ctx context.Context, w *workload, s setup) (*farm, error) {
 	return f, nil
 }
 
+// closeFarms closes the farms at the same time. It skips those that are nil, since they could not be built.
+func closeFarms(farms []*farm) error {
+	return lab.InParallel(len(farms), func(i int) error {
+		if farms[i] == nil {
+			return nil
+		}
+		farms[i].Kill() // A router that is told to stop would drain first.
+		return farms[i].close()
+	})
+}
+
 func (f *farm) build() error {
 	for i, h := range f.Hosts {
 		if f.load.cloud {

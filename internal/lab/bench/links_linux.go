@@ -205,15 +205,7 @@ func measureLinks(ctx context.Context, cells []*linkCell, length time.Duration) 
 			return nil
 		})
 	}
-	defer func() {
-		err = errors.Join(err, each(func(i int) error {
-			if farms[i] == nil {
-				return nil
-			}
-			farms[i].Kill() // A router that is told to stop would drain first.
-			return farms[i].close()
-		}))
-	}()
+	defer func() { err = errors.Join(err, closeFarms(farms)) }()
 	if err := each(func(i int) (err error) {
 		farms[i], err = newFarm(ctx, cells[i].load, cells[i].setup)
 		return err

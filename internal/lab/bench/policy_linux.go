@@ -150,13 +150,7 @@ func (w *workload) contestants(baseline string) []setup {
 func (w *workload) measure(ctx context.Context, o *options, r *report) (err error) {
 	setups := w.contestants(o.baseline)
 	farms := make([]*farm, len(setups))
-	defer func() {
-		for _, f := range farms {
-			if f != nil {
-				err = errors.Join(err, f.close())
-			}
-		}
-	}()
+	defer func() { err = errors.Join(err, closeFarms(farms)) }()
 	if err := lab.InParallel(len(setups), func(i int) (err error) {
 		farms[i], err = newFarm(ctx, w, setups[i])
 		return err
