@@ -16,6 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/bubble"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -103,6 +104,8 @@ func TestADrainKeepsNewClientsAndForwardsOldOnes(t *testing.T) {
 		require.True(t, r.cluster.isDrained.Load())
 		require.NoError(t, r.Engine.SetServices([]dpr.Service{serviceToH2("web")}), "a program's own change does not end the drain")
 		r.send(t, r.stack, tcpFrom(clientPort(5), syn, 1, 0), tcpFrom(clientPort(5), ack, 2, 0))
+		r.send(t, r.stack, tcpFrom(clientPort(7), syn, 1, 0))
+		r.send(t, r.network, dprtest.TCP(vip, clientPort(7), dprtest.Options{Flags: rst | ack, Ack: 2})) // A refusal is final.
 		r.send(t, r.tunnel, tcp(ack, 2, 10), tcp(rst, 12, 0))
 		require.Less(t, r.stop(t), time.Second, "this host's own client needs no router")
 		require.Empty(t, r.network.out, "nobody was reset")

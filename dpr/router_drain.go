@@ -9,7 +9,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
-	"github.com/carom-dpr/carom/lb"
 )
 
 // A redirected flow breaks if the Router of its entry host or of its serving host ends. So a Router drains before it
@@ -89,8 +88,7 @@ func (f *Flow) isOpen() bool {
 	return f.State == flowstate.Established || f.State == flowstate.Unconfirmed || isHalfClosedHere
 }
 
-// setDraining makes all services keep their new flows on this host if isDraining is true. Otherwise it gives the
-// services their own policies back.
+// setDraining sets or clears Constraints.NoRedirects for all services.
 func (r *roster) setDraining(isDraining bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,11 +97,6 @@ func (r *roster) setDraining(isDraining bool) {
 		r.tellPolicies(r.registry.currentServices(), r.snapshots)
 	}
 }
-
-// stayPolicy keeps every new flow on this host. It replaces the services' policies during a drain.
-type stayPolicy struct{}
-
-func (stayPolicy) Build(*lb.Snapshot) lb.Picker { return stayPicker{} }
 
 // listSharedFrontends returns the addresses at which clients dial both this host and a peer.
 func (r *roster) listSharedFrontends() map[netip.Addr]bool {

@@ -78,11 +78,10 @@ func (f *Facts) decide(s *spec.Service, snap *lb.Snapshot, hosts []eligibility.H
 	if s.RefuseIfNoneHealthy && eligibility.AnyPasses(hosts) {
 		excuseFailedChecks(o.Exclusions)
 	}
-	o.Constraints = f.applyDecisions(snap, o.Decisions)
+	o.Constraints = applyDecisions(snap, o.Decisions)
 	o.Constraints.Failing = f.addUnreachable(o.Constraints.Failing)
-	if !f.NoRedirects { // an ejected peer gets trials, and those are redirects
-		o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, decisions))
-	}
+	o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, decisions))
+	o.Constraints.NoRedirects = f.NoRedirects
 	o.Constraints.Direct = s.Direct
 	for i := range f.Cluster.Peers {
 		o.Constraints.TakenOver = append(o.Constraints.TakenOver, f.Cluster.Peers[i].Takeover.Addrs...)
@@ -98,7 +97,7 @@ func (f *Facts) decide(s *spec.Service, snap *lb.Snapshot, hosts []eligibility.H
 	o.Constraints.MaxConnections = s.MaxConnections
 	needsCandidates := bindsClients(s) || s.RefuseIfNoneHealthy || len(s.Backup) > 0
 	if needsCandidates {
-		f.addCandidates(&o, hosts, prospects)
+		o.addCandidates(hosts, prospects)
 	}
 	o.findEligiblePeer(hosts)
 	o.findLonePort(s, hosts)
@@ -174,21 +173,18 @@ func (o *Outcome) findLonePort(s *spec.Service, hosts []eligibility.Host) {
 	}
 }
 
-// addCandidates lists in o.Constraints.Hosts each host's availability for bound clients, and sets LocalExcluded. With
-// NoRedirects it lists only this host. Services with persistence, QUIC, backups or a strict check need the list.
-func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, decisions []eligibility.PersistenceDecision) {
+// addCandidates lists in o.Constraints.Hosts each host's availability for bound clients, and sets LocalExcluded.
+// Services with persistence, QUIC, backups or a strict check need the list.
+func (o *Outcome) addCandidates(hosts []eligibility.Host, decisions []eligibility.PersistenceDecision) {
 	for i, decision := range decisions {
 		c := control.Candidate{
 			Hash:         uint32(reports.HashHost(hosts[i].ID)),
 			Availability: decision.Availability,
 			IsCutOff:     decision.IsCutOff,
 		}
-		switch {
-		case hosts[i].Local:
+		if hosts[i].Local {
 			o.Constraints.LocalExcluded = o.Decisions[i].NoFallback
-		case f.NoRedirects:
-			continue
-		default:
+		} else {
 			c.ID = hosts[i].ID
 		}
 		o.Constraints.Hosts = append(o.Constraints.Hosts, c)
@@ -196,9 +192,9 @@ func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, decisions []
 }
 
 // applyDecisions writes the decisions into a snapshot: it sets lb.Unhealthy on exactly the hosts whose decisions are
-// Excluded, and lists the causes in snap.Excluded. With NoRedirects it also marks all peers as draining. It returns
-// what a snapshot cannot express: the hosts whose UDP flows must move, and the frontends that each peer cannot serve.
-func (f *Facts) applyDecisions(snap *lb.Snapshot, decisions []eligibility.Decision) control.Constraints {
+// Excluded, and lists the causes in snap.Excluded. It returns what a snapshot cannot express: the hosts whose UDP flows
+// must move, and the frontends that each peer cannot serve.
+func applyDecisions(snap *lb.Snapshot, decisions []eligibility.Decision) control.Constraints {
 	var failing []string
 	unserved := make(map[string][]netip.Addr)
 	snap.Excluded = make(map[string]string)
@@ -220,13 +216,6 @@ func (f *Facts) applyDecisions(snap *lb.Snapshot, decisions []eligibility.Decisi
 			failing = append(failing, "") // the engine knows this host by the empty ID
 		case v.Failing:
 			failing = append(failing, h.ID)
-		}
-	}
-	if f.NoRedirects { // the peers must not even get the connections that this host's server refuses
-		for i := range snap.Hosts {
-			if !snap.Hosts[i].IsLocal() {
-				snap.Hosts[i].Flags |= lb.Draining
-			}
 		}
 	}
 	return control.Constraints{Failing: failing, UnservedFrontends: unserved}
