@@ -1,7 +1,6 @@
 package dpr
 
 import (
-	"fmt"
 	"maps"
 	"net/netip"
 	"reflect"
@@ -17,7 +16,8 @@ import (
 // packets looks idle, and would attract all clients. So the roster ejects the path to such a peer, by the same rule as
 // package dpr/node (eligibility.Handshakes): the peer has not answered the SYNs of several clients in a row, who then
 // acknowledged another host's SYN-ACK. Forged SYNs cannot cause that. One completed handshake with the peer ends the
-// ejection. UDP has no handshake, and ejects nothing.
+// ejection. UDP has no handshake, and ejects nothing. By the same code, a peer gets the mode TunnelAndBack for a while
+// if its SYN-ACKs reach clients only when this host relays them, as behind a source filter.
 //
 // Example: h1 redirects four SYNs to h2 in the course of a second, and h2 answers none. h1 redispatches each to its own
 // server, and each client sends its ACK. So h1 ejects h2, and sends it only a few SYNs as a test, until one of those
@@ -34,42 +34,32 @@ import (
 // minutes if clients are few.
 const trialPause = 10 * time.Second
 
-// evaluateHandshakes ejects the paths to peers that have not answered their SYNs, and ends the ejection of those that
-// answer again. It goes by the handshakes since its last call, and builds new pickers for the services that are
-// affected. The caller holds r.mu.
+// evaluateHandshakes ejects, reinstates and reroutes peers by the handshakes since its last call. The caller holds r.mu.
 func (r *roster) evaluateHandshakes(now time.Time) {
-	isOutdated := make(map[string]bool) // by service
-	tallies := r.evidence.TakeTallies()
+	r.evaluatedAt = now
+	tallies := r.controls.Evidence.TakeTallies()
 	maps.DeleteFunc(tallies, func(key control.PathKey, _ control.Tally) bool { return !r.isEligible(key.Host, key.Service) })
-	for key, change := range r.handshakes.Update(tallies, now) {
-		isOutdated[key.Service] = true
-		switch change {
-		case eligibility.Ejected:
-			r.logProblem(fmt.Errorf("dpr: service %q: peer %q does not reply to clients of %v that other hosts serve, "+
-				"so it gets only a few to try: check its firewall", key.Service, key.Host, key.Frontend), now)
-		case eligibility.Reinstated:
-			r.log.Info(fmt.Sprintf("dpr: service %q: peer %q replies to clients of %v again", key.Service, key.Host, key.Frontend))
+	changes := r.handshakes.Update(tallies, now)
+	for key, change := range changes {
+		const remedy = "give each Router a Tunnel, and set Config.Mode to TunnelAndBack"
+		log := r.log
+		if change == eligibility.Ejected && r.modeOf(key.Host) == L2 { // No reply is relayed, so the peer only seems silent.
+			log = log.With("if_source_filter", remedy)
 		}
+		change.Log(log, key, r.cfg.Mode != NoPath, remedy)
 	}
 
+	pausedBefore := len(r.lastTrials)
 	for key := range tallies {
 		if r.handshakes.IsEjected(key) && r.modeOf(key.Host) == L2 {
-			if _, isPaused := r.lastTrials[key]; !isPaused {
-				isOutdated[key.Service] = true
-			}
 			r.lastTrials[key] = now
 		}
 	}
-	for key, tried := range r.lastTrials {
-		if now.Sub(tried) >= trialPause {
-			isOutdated[key.Service] = true
-			delete(r.lastTrials, key)
-		}
+	paused := len(r.lastTrials)
+	maps.DeleteFunc(r.lastTrials, func(_ control.PathKey, tried time.Time) bool { return now.Sub(tried) >= trialPause })
+	if len(changes) > 0 || paused > pausedBefore || len(r.lastTrials) < paused {
+		r.logProblem(r.reapplySnapshots(), now)
 	}
-
-	outdated := maps.Clone(r.snapshots)
-	maps.DeleteFunc(outdated, func(service string, _ savedSnapshot) bool { return !isOutdated[service] })
-	r.tellPolicies(r.registry.currentServices(), outdated)
 }
 
 func (r *roster) isEligible(host, service string) bool {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 	"testing/cryptotest"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -131,7 +132,8 @@ func TestBareEngineAvoidsAPeerThatDrops(t *testing.T) {
 		require.Empty(t, b.log.String())
 
 		b.eject(vip)
-		require.Regexp(t, `WARN.*service \\"web\\": peer \\"h2\\".*198.51.100.1.*firewall`, b.log.String())
+		require.Regexp(t, `WARN.*firewall.*peer=h2 service=web frontend=198.51.100.1`, b.log.String())
+		require.Equal(t, b.mode == dpr.L2, strings.Contains(b.log.String(), "TunnelAndBack"), "by link, a source filter looks the same")
 		b.update()
 		maxTries := map[dpr.ForwardingMode]int{dpr.L2: 8, dpr.Tunnel: 60}[b.mode] // a trial by tunnel costs only 150 ms
 		require.LessOrEqual(t, b.countTries(300, 100*time.Millisecond, vip, peerDrops), maxTries)
@@ -140,6 +142,28 @@ func TestBareEngineAvoidsAPeerThatDrops(t *testing.T) {
 		require.Equal(t, 20, b.countTries(20, 0, vip6, peerAnswers), "the other IP version")
 		require.Equal(t, 20, b.countTries(20, 0, netip.AddrPortFrom(vip.Addr(), 25), peerAnswers), "the other service")
 	})
+}
+
+// The clients get h2's SYN-ACKs only when this host relays them.
+func TestBareRouterBehindASourceFilter(t *testing.T) {
+	for fixed, want := range map[dpr.ForwardingMode]dpr.ForwardingMode{dpr.NoPath: dpr.TunnelAndBack, dpr.Tunnel: dpr.Tunnel} {
+		synctest.Test(t, func(t *testing.T) {
+			r := runClustered(t, -1, func(cfg *dpr.Config, _ *fakeCluster) { cfg.Mode = fixed })
+			b := &fixture{t: t, Engine: r.Engine}
+			for port := range 4 {
+				h := handshake{b, clientPort(1024 + port), vip}
+				require.Equal(t, dpr.Tunnel, processOne(r.Engine, h.segment(syn, 1000, 0), time.Now()).Mode)
+				b.now = <-time.After(time.Second)
+				h.send(syn, 1000, 0)
+				h.fromPeer("h2", h.accept(77))
+				h.send(ack, 1001, 78)
+			}
+			require.Equal(t, want, processOne(r.Engine, tcp(syn, 1, 0), <-time.After(time.Second)).Mode)
+			r.stop(t)
+			require.Contains(t, r.log.String(), "source filter")
+			require.Equal(t, fixed == dpr.Tunnel, strings.Contains(r.log.String(), "Config.Mode"))
+		})
+	}
 }
 
 func TestMendedPeerComesBack(t *testing.T) {
@@ -166,7 +190,7 @@ func TestMendedPeerComesBack(t *testing.T) {
 func TestPolicySeesAPeerThatDropsAllAsUnhealthy(t *testing.T) {
 	var seen lb.Flags
 	b := newBarePair(t, dpr.L2, lb.PolicyFunc(func(s *lb.Snapshot) lb.Picker {
-		seen = s.Hosts[1].Flags
+		seen |= s.Hosts[1].Flags // for either service
 		return firstEligiblePeer(s)
 	}))
 	b.eject(vip)
