@@ -22,29 +22,16 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	require.ErrorContains(t, e.Control().Placement.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), nil, time.Now()), "no service")
 }
 
-// A faultyPolicy builds and picks as the test says.
-type faultyPolicy struct {
-	build func() lb.Picker
-	pick  func() lb.Choice
-}
-
-func (w faultyPolicy) Build(*lb.Snapshot) lb.Picker {
-	if w.build != nil {
-		return w.build()
-	}
-	return w
-}
-
-func (w faultyPolicy) Pick(lb.Flow, time.Duration) lb.Choice { return w.pick() }
+func pickingBy(pick lb.PickerFunc) lb.PolicyFunc { return func(*lb.Snapshot) lb.Picker { return pick } }
 
 // A faulty policy does not stop the server: connections are served here, and there is an
 // error.
 func TestPolicyWithAFault(t *testing.T) {
-	for fault, policy := range map[string]faultyPolicy{
-		"no picker":    {build: func() lb.Picker { return nil }},
-		"not today":    {build: func() lb.Picker { panic("not today") }},
-		"not this one": {pick: func() lb.Choice { panic("not this one") }},
-		"out of range": {pick: func() lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 7} }},
+	for fault, policy := range map[string]lb.PolicyFunc{
+		"no picker":    func(*lb.Snapshot) lb.Picker { return nil },
+		"not today":    func(*lb.Snapshot) lb.Picker { panic("not today") },
+		"not this one": pickingBy(func(lb.Flow, time.Duration) lb.Choice { panic("not this one") }),
+		"out of range": pickingBy(func(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 7} }),
 	} {
 		t.Run(fault, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})

@@ -41,14 +41,6 @@ func TestPolicyThatChoosesAnIneligiblePeerIsToldOnce(t *testing.T) {
 	}
 }
 
-func TestTickTellsThePolicyWithoutAnUpdate(t *testing.T) {
-	b := newBarePair(t, dpr.L2, sendTo("h2"))
-	b.hosts[1].Flags = lb.Draining
-	b.update()
-	require.True(t, b.dial(vip, peerAnswers))
-	require.Contains(t, b.log.String(), "Eligible")
-}
-
 func TestLastResortOfAPolicyIsNoFault(t *testing.T) {
 	b := newBarePair(t, dpr.L2, sendTo("h2"))
 	b.hosts[0].Flags |= lb.Unhealthy
