@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/control"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/eligibility/pathlog"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -46,7 +47,7 @@ func (r *roster) evaluateHandshakes(now time.Time) {
 		if change == eligibility.Ejected && r.modeOf(key.Host) == L2 { // No reply is relayed, so the peer only seems silent.
 			log = log.With("if_source_filter", remedy)
 		}
-		change.Log(log, key, r.cfg.Mode != NoPath, remedy)
+		pathlog.Write(log, key, change, r.cfg.Mode != NoPath, remedy)
 	}
 
 	pausedBefore := len(r.lastTrials)
