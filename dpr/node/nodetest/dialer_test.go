@@ -87,7 +87,10 @@ func TestDialerChoosesHost(t *testing.T) {
 		"peers are balanced":  {service: node.Service{BalancePeers: true, Policy: dprtest.SendTo("host1")}, from0: "1", from3: "012"},
 		"no router at host0":  {act: settle(func(c *nodetest.Cluster) { c.Node(0).Close() }), from0: "0", from3: "12"},
 		"a backup dies":       {service: node.Service{Backup: backups, Check: failAt("0", time.Time{})}, act: kill(2), from0: "1", from3: "1"},
-		"policy panics":       {service: node.Service{Policy: panics}, from0: "0", from3: "012"},
+		"the only eligible host is silent": {from0: "0", from3: "-", service: node.Service{Check: failAt("2", time.Time{}), RefuseIfNoneHealthy: true},
+			act: func(c *nodetest.Cluster) { drain(0, node.StopServing)(c); c.Kill(1) }},
+		"the caller starts": {service: node.Service{Backup: []string{"host0", "host1"}}, act: func(c *nodetest.Cluster) { c.Restart(3) }, from0: "2", from3: "2"},
+		"policy panics":     {service: node.Service{Policy: panics}, from0: "0", from3: "012"},
 	} {
 		for caller, want := range map[int]string{0: tt.from0, 3: tt.from3} {
 			bubble.Run(t, name+"/from host"+string(rune('0'+caller)), func(t *testing.T) {
@@ -131,10 +134,11 @@ func TestDialledConnectionsAreLoad(t *testing.T) {
 func TestDialerClosesIfUnhealthy(t *testing.T) {
 	for name, tt := range map[string]struct {
 		failing, left string
-		closes        bool
+		closes, dies  bool
 	}{
 		"by default": {failing: "0", left: "012"},
 		"one fails":  {failing: "0", closes: true, left: "12"},
+		"one dies":   {dies: true, left: "02"},
 		"all fail":   {failing: "012", closes: true, left: "012"},
 	} {
 		bubble.Run(t, name, func(t *testing.T) {
@@ -143,11 +147,17 @@ func TestDialerClosesIfUnhealthy(t *testing.T) {
 			own, _ := callStock(t, c.Node(0))
 			others, _ := callStock(t, c.Node(3))
 			time.Sleep(time.Until(faultAt) + 5*time.Second)
+			if tt.dies {
+				c.Kill(1)
+				time.Sleep(30 * time.Second)
+			}
 			for _, conns := range [][]net.Conn{own, others} {
 				var answers string
+				asked := time.Now()
 				for _, conn := range conns {
 					answers += ask(conn)
 				}
+				require.Less(t, time.Since(asked), time.Second, "a connection hangs")
 				for _, host := range "012" {
 					require.Equal(t, strings.ContainsRune(tt.left, host), strings.ContainsRune(answers, host), answers)
 				}
@@ -170,7 +180,10 @@ func TestDialerErrors(t *testing.T) {
 		conn, err := c.Node(0).DialContext(t.Context(), "tcp4", "db:5432")
 		require.NoError(t, err, "a call waits until the router has joined")
 		require.Equal(t, "host1", ask(conn))
-		c.Node(0).WaitReady(t.Context())
+		conn, err = c.Node(0).DialContext(t.Context(), "tcp", conn.RemoteAddr().String())
+		require.NoError(t, err)
+		require.Equal(t, "host1", ask(conn))
+		require.NoError(t, c.Node(0).WaitReady(t.Context()))
 		requireError("tcp", "web", "such as stock:9000")
 		requireError("udp", "dns:53", "unknown network udp")
 		requireError("tcp", "dns:53", "uses UDP")

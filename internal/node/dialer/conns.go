@@ -1,7 +1,9 @@
 package dialer
 
 import (
+	"cmp"
 	"errors"
+	"maps"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -12,15 +14,14 @@ import (
 
 // A Service has the dialer's connections to one service, and counts them as load. Any goroutine may use it.
 type Service struct {
-	// Memory is lb.Snapshot.Memory, and Epoch the zero of the policy's clock. Only the router sets Epoch.
+	// Memory is lb.Snapshot.Memory, and Epoch the zero of the policy's clock.
 	Memory sync.Map
 	Epoch  time.Time
+	Local  atomic.Int32 // how many connections go to this host
 
-	mu         sync.Mutex
-	conns      map[*conn]bool // true once a connection is established
-	local      int32          // how many of them go to this host
-	localCount *atomic.Int32  // the present router's copy of local, or nil
-	opened     uint64         // how many have gone to this host so far
+	mu     sync.Mutex
+	conns  map[*conn]bool // true once a connection is established
+	opened uint64         // how many have gone to this host so far
 }
 
 // open returns a connection without a socket. It counts already, since the next choice must not wait for its handshake.
@@ -29,7 +30,7 @@ func (s *Service) open(host *Host) *conn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.conns[c] = false
-	s.count(host, 1)
+	cmp.Or(host.Count, &s.Local).Add(1)
 	return c
 }
 
@@ -49,38 +50,18 @@ func (s *Service) release(c *conn) {
 	defer s.mu.Unlock()
 	if _, isCounted := s.conns[c]; isCounted {
 		delete(s.conns, c)
-		s.count(c.host, -1)
+		cmp.Or(c.host.Count, &s.Local).Add(-1) // Count may be a former router's, but the peer's next report has the end.
 	}
 }
 
-// count tells the router of a connection that begins or ends. The caller holds mu.
-func (s *Service) count(host *Host, delta int32) {
-	if !host.IsLocal {
-		host.Count.Add(delta) // After a restart that is the old router's, but the peer's next report has the end.
-		return
-	}
-	s.local += delta
-	if s.localCount != nil {
-		s.localCount.Store(s.local)
-	}
-}
-
-// Follow gives a plan's router the number of connections to this host, and closes those that the plan says must end.
-func (s *Service) Follow(p *Plan) {
+// CloseAt closes the established connections to a host.
+func (s *Service) CloseAt(host string) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, h := range p.Hosts {
-		if h.IsLocal {
-			s.localCount = h.Count
-			s.localCount.Store(s.local)
-		}
-		if !h.MustClose {
-			continue
-		}
-		for c, isEstablished := range s.conns {
-			if isEstablished && c.host.ID == h.ID {
-				c.Conn.Close() // Its owner gets an error, and then calls Close.
-			}
+	conns := maps.Clone(s.conns)
+	s.mu.Unlock()
+	for c, isEstablished := range conns {
+		if isEstablished && c.host.ID == host {
+			c.Close()
 		}
 	}
 }

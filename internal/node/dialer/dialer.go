@@ -51,15 +51,23 @@ func (d *Dialer) Service(name string) *Service {
 	return service
 }
 
-// Forget ends the plans for a name that is no service's, until it is dialled again.
-func (d *Dialer) Forget(name string) { d.services.Delete(name) }
+// Forget ends the plans for a name that is no service's, until it is dialled again. Open connections keep the name.
+func (d *Dialer) Forget(name string) {
+	s := d.Service(name)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.conns) == 0 {
+		d.services.Delete(name)
+	}
+}
 
 // want returns the connections to a service, and has plans made for it from now on.
 func (d *Dialer) want(name string) *Service {
 	if s := d.Service(name); s != nil {
 		return s
 	}
-	s, _ := d.services.LoadOrStore(name, &Service{conns: make(map[*conn]bool)})
+	epoch := time.Now().Add(-time.Hour) // A snapshot's Taken must be above 0.
+	s, _ := d.services.LoadOrStore(name, &Service{Epoch: epoch, conns: make(map[*conn]bool)})
 	cadence.Signal(d.wanted)
 	return s.(*Service)
 }
@@ -67,7 +75,7 @@ func (d *Dialer) want(name string) *Service {
 const (
 	// silence is how long a host may take to accept, before the next one is dialled, too. The engine waits as long.
 	silence = 150 * time.Millisecond
-	// planInterval is how often a call that has no host left looks for a newer plan.
+	// planInterval is how soon a call that has no host left first looks for a newer plan.
 	planInterval = 5 * time.Millisecond
 )
 
@@ -84,6 +92,9 @@ func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.
 	if err != nil {
 		return nil, err
 	}
+	if to, err := netip.ParseAddrPort(address); err == nil {
+		return d.connect(ctx, to) // pgx cancels a query at its connection's RemoteAddr.
+	}
 	var turns panics.Group
 	defer turns.Wait()
 	ctx, cancel := context.WithCancel(ctx) // ends the turns that have lost
@@ -98,7 +109,7 @@ func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.
 			return nil, c.wrap(errors.Join(append(failures, whyNone)...))
 		}
 		service := d.want(c.service)
-		pause := planInterval
+		pause := min(planInterval+time.Since(began)/4, silence)
 		if host != nil {
 			c.tried = append(c.tried, host.ID)
 			conn, to := service.open(host), c.addrAt(host)

@@ -34,14 +34,12 @@ type Host struct {
 	Addrs   []netip.Addr // the preferred one first
 	Ports   [][2]uint16  // empty if they are unknown
 	Price   time.Duration
-	// Count is the router's count of the connections to the host; see dpr.Control.Dialled.
+	// Count is the router's count of the connections to a peer, and nil for this host; see dpr.Control.Dialled.
 	Count *atomic.Int32
 	// IsEjected says that only a guess speaks against the host.
 	IsEjected bool
 	// IsLastResort says that the host may get the connections that no eligible host accepts.
 	IsLastResort bool
-	// MustClose says that the connections to the host are to end, by CloseIfUnhealthy.
-	MustClose bool
 }
 
 // ErrNotTCP is the Err of a plan for a service that the dialer cannot reach.

@@ -1,7 +1,6 @@
 package pickers
 
 import (
-	"cmp"
 	"errors"
 	"net/netip"
 	"slices"
@@ -9,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/control"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
@@ -22,15 +22,21 @@ import (
 // The dialer has pickers of its own, since its connections are not redirected. They need no path and no relay, and they
 // do not pass through this host, so they may go to peers while the engine redirects nothing.
 
-var errUnknownService = errors.New("no host of the cluster has such a service")
+var (
+	errUnknownService = errors.New("no host of the cluster has such a service")
+	errJoining        = errors.New("the service has backups, and this host may not have heard its other hosts yet")
+)
 
 // planDials judges the hosts of a service that the program dials, and returns the dialer's plan.
 func (u *rebuild) planDials(sp *spec.Spec, name string, snap *lb.Snapshot, members []reports.Member) *dialer.Plan {
 	s, found := sp.FindService(name)
 	if found {
-		s.Policy = u.Deadlines.Of(name).Policy(setPrices(s.Policy, snap, u.routes))
+		s.Policy = u.Deadlines.Of(name).Policy(setPrices(s.Policy, snap, u.routes, false))
 	} else if s, found = spec.FindReported(name, members); found {
-		setPrices(s.Policy, snap, u.routes)
+		setPrices(s.Policy, snap, u.routes, false)
+		if u.facts.Joining && len(s.Backup) > 0 {
+			return &dialer.Plan{IsPending: true, Err: errJoining}
+		}
 	} else {
 		if !u.facts.Joining {
 			u.Dialer.Forget(name)
@@ -42,22 +48,18 @@ func (u *rebuild) planDials(sp *spec.Spec, name string, snap *lb.Snapshot, membe
 	}
 
 	conns := u.Dialer.Service(name)
-	conns.Epoch = cmp.Or(conns.Epoch, u.now.Add(-time.Millisecond)) // A Taken of 0 would mean unknown.
 	snap.Memory = &conns.Memory
 	snap.Taken = u.now.Sub(conns.Epoch)
 	snap.Persistent = s.Persistence > 0
-	for i := range snap.Hosts {
-		snap.Hosts[i].Relayed = false
-	}
 	facts := *u.facts
 	facts.IsForDialer = true
 	facts.NoRedirects = false
 	outcome := u.DialJudge.Evaluate(s, snap, &facts, u.now)
-	u.Notifier.Attach(name, snap)
+	u.Notifier.Attach(name, snap) // This replaces the engine's choice of peers, which is the same or smaller.
 
 	plan := &dialer.Plan{Snapshot: snap, Pick: u.buildPick(s.Policy, snap, sp.Addr, conns.Epoch)}
+	u.Engine.Control().SetDialled(name, &conns.Local)
 	u.addDialledHosts(plan, &s, &outcome, members)
-	conns.Follow(plan)
 	return plan
 }
 
@@ -89,14 +91,13 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 
 	describe := func(m *reports.Member, report *reports.ServiceReport) dialer.Host {
 		isUnreachable := slices.Contains(o.Constraints.Failing, m.ID)
-		h := dialer.Host{ID: m.ID, IsLocal: m.Local, Addrs: u.listDialledAddrs(m, report), Ports: report.Ports}
+		h := dialer.Host{ID: m.ID, IsLocal: m.Local, Addrs: listDialledAddrs(m, report, members), Ports: report.Ports}
 		h.IsLastResort = failsOpen && !isUnreachable && (m.Local || report.Weight > 0)
 		hasClosed := report.Rules&reports.HasClosed != 0 && !failsOpen
-		isGivenUp := isUnreachable && s.CloseIfUnhealthy
-		h.MustClose = hasClosed || isGivenUp
-		if m.Local {
-			h.Count = u.Engine.Control().Dialled("", s.Name)
-		} else {
+		if hasClosed || isGivenUp(u.facts.Cluster.Peer(m.ID), s) {
+			u.Dialer.Service(s.Name).CloseAt(m.ID)
+		}
+		if !m.Local {
 			h.Count = u.Engine.Control().Dialled(m.ID, s.Name)
 		}
 		return h
@@ -108,7 +109,7 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 		decision := &o.Decisions[i]
 		h.Price = listed.Price
 		h.IsEjected = decision.Eligible() && !listed.Eligible()
-		mayServe := !decision.Excluded && report.Weight > 0 && !plan.IsPending
+		mayServe := decision.Eligible() // A peer that drains or is stale may be a former primary.
 		if m.Local { // A router that joins excludes its own host, but calls need not wait for that.
 			isOnlyJoining := decision.Reason == eligibility.Joining && report.Healthy
 			mayServe = !decision.Excluded || isOnlyJoining
@@ -124,11 +125,24 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 	}
 }
 
+// isGivenUp reports whether the engine resets its clients of a peer, which may be nil. But a machine that only lacks its
+// router may be dead to the engine, while it serves the dialer's connections.
+func isGivenUp(p *cluster.Peer, s *spec.Service) bool {
+	if p == nil || !p.Unanswered {
+		return false
+	}
+	if s.CloseIfUnhealthy {
+		return p.State >= cluster.Unreachable
+	}
+	return p.State >= cluster.Dead
+}
+
 // listDialledAddrs returns the addresses at which a host's server is dialled. Its node address comes first if that is a
-// frontend, since peers surely reach it. A virtual address would lead to this host's own server.
-func (u *rebuild) listDialledAddrs(m *reports.Member, report *reports.ServiceReport) []netip.Addr {
+// frontend, since peers surely reach it. A virtual address may lead to any host.
+func listDialledAddrs(m *reports.Member, report *reports.ServiceReport, members []reports.Member) []netip.Addr {
 	addrs := slices.DeleteFunc(slices.Clone(report.Frontends), func(a netip.Addr) bool {
-		isVirtual := !m.Local && slices.Contains(u.facts.Own.Shared(m), a)
+		isAtOther := func(other reports.Member) bool { return other.ID != m.ID && frontends.PeerHas(&other, a) }
+		isVirtual := !m.Local && slices.ContainsFunc(members, isAtOther)
 		return a.IsUnspecified() || isVirtual
 	})
 	if node := m.Node.Addr(); len(addrs) == 0 || slices.Contains(addrs, node) {

@@ -14,16 +14,16 @@ import (
 
 // setPrices sets lb.Host.Price and Relayed by the path to each host in a service's snapshot. A
 // pricing wrapper around the policy may turn prices off, or ask for those of relayed replies. setPrices returns the
-// policy without that wrapper.
-func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]wiring.Route) lb.Policy {
+// policy without that wrapper. mayRelay is false for the dialer, whose replies take no detour.
+func setPrices(policy lb.Policy, snap *lb.Snapshot, routes map[string]wiring.Route, mayRelay bool) lb.Policy {
 	policy, prices := choices.UnwrapPricing(policy)
 	if prices == choices.PriceNone {
 		return policy // Without prices in the snapshot, redispatch and the subscriptions to load notices ignore them, too.
 	}
 	for i := range snap.Hosts {
 		h := &snap.Hosts[i]
-		h.Price = max(h.Price, routes[h.ID].Price(prices == choices.PriceRelayed)) // The table may have set the LAN price.
-		h.Relayed = routes[h.ID].RepliesReturn
+		h.Price = max(h.Price, routes[h.ID].Price(mayRelay && prices == choices.PriceRelayed)) // The table may have set the LAN price.
+		h.Relayed = mayRelay && routes[h.ID].RepliesReturn
 	}
 	return policy
 }
