@@ -21,7 +21,7 @@ type Service struct {
 
 	mu     sync.Mutex
 	conns  map[*conn]bool // true once a connection is established
-	opened uint64         // how many have gone to this host so far
+	opened atomic.Uint64
 }
 
 // open returns a connection without a socket. It counts already, since the next choice must not wait for its handshake.
@@ -40,7 +40,7 @@ func (s *Service) establish(c *conn, socket net.Conn) {
 	c.Conn = socket
 	s.conns[c] = true
 	if c.host.IsLocal {
-		s.opened++
+		s.opened.Add(1)
 	}
 }
 
@@ -84,7 +84,15 @@ func (s *Service) CountWork() (work loadrule.Work, opened uint64) {
 			work.Waiting++
 		}
 	}
-	return work, s.opened
+	return work, s.Opened()
+}
+
+// Opened returns how many connections have gone to this host so far. s may be nil.
+func (s *Service) Opened() uint64 {
+	if s == nil {
+		return 0
+	}
+	return s.opened.Load()
 }
 
 // A conn is a connection that counts as load until it is closed. A peer's datapath sees whether it has work. For this

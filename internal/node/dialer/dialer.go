@@ -3,6 +3,7 @@
 package dialer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,11 +13,11 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
-	"github.com/carom-dpr/carom/internal/routine/panics"
 )
 
 // A Dialer is the inside of Node.DialContext. Any goroutine may use it. The zero Dialer has no services, and cannot dial.
@@ -79,14 +80,7 @@ const (
 	planInterval = 5 * time.Millisecond
 )
 
-// A result is the end of one host's turn.
-type result struct {
-	conn net.Conn
-	err  error
-}
-
-// DialContext is Node.DialContext. As in Happy Eyeballs (RFC 8305), a silent host's turn goes on beside the next one,
-// since it may only be far away or have lost the SYN.
+// DialContext is Node.DialContext.
 func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	c, err := parseCall(network, address)
 	if err != nil {
@@ -95,38 +89,75 @@ func (d *Dialer) DialContext(ctx context.Context, network, address string) (net.
 	if to, err := netip.ParseAddrPort(address); err == nil {
 		return d.connect(ctx, to) // pgx cancels a query at its connection's RemoteAddr.
 	}
-	var turns panics.Group
-	defer turns.Wait()
-	ctx, cancel := context.WithCancel(ctx) // ends the turns that have lost
-	defer cancel()
-	results := make(chan result)
-	var failures []error
-	for began := time.Now(); ctx.Err() == nil; {
-		plan := d.planOf(c.service)
-		host, whyNone := plan.choose(&c)
-		mayGetHost := plan.isPending() && time.Since(began) < flow.MaxRestartTime
-		if host == nil && !mayGetHost && len(failures) == len(c.tried) {
-			return nil, c.wrap(errors.Join(append(failures, whyNone)...))
-		}
-		service := d.want(c.service)
-		pause := min(planInterval+time.Since(began)/4, silence)
-		if host != nil {
-			c.tried = append(c.tried, host.ID)
-			conn, to := service.open(host), c.addrAt(host)
-			turns.Go(ctx, func() { d.try(ctx, conn, to, results) })
-			pause = patience(ctx, host)
-		}
-		select {
-		case r := <-results:
-			if r.err == nil {
-				return r.conn, nil
-			}
-			failures = append(failures, r.err)
-		case <-time.After(pause):
-		case <-ctx.Done():
-		}
+	turns, endTurns := context.WithCancel(ctx)
+	defer endTurns()
+	c.endTurns = endTurns
+	conn, err := d.takeTurns(turns, c)
+	if err != nil {
+		return nil, c.wrap(cmp.Or(ctx.Err(), err))
 	}
-	return nil, c.wrap(ctx.Err())
+	return conn, nil
+}
+
+// takeTurns dials the call's next host, and then the others. As in Happy Eyeballs (RFC 8305), a silent host's turn goes on
+// beside the next one, since it may only be far away or have lost the SYN. A host that accepts in time costs no goroutine.
+func (d *Dialer) takeTurns(ctx context.Context, c *call) (net.Conn, error) {
+	host, err := d.awaitHost(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	c.tried = append(c.tried, host.ID)
+	c.openTurns.Add(1)
+	service := d.want(c.service)
+	own := service.open(host)
+
+	var other net.Conn
+	othersEnded := make(chan error, 1)
+	dialOthers := func() {
+		conn, err := d.takeTurns(ctx, c)
+		other = conn
+		othersEnded <- err
+	}
+	impatience := time.AfterFunc(patience(ctx, host), dialOthers)
+	socket, err := d.connect(ctx, c.addrAt(host))
+	c.openTurns.Add(-1)
+	wasAlone := impatience.Stop()
+	if err == nil {
+		service.establish(own, socket)
+		c.endTurns()
+		if !wasAlone && <-othersEnded == nil {
+			other.Close()
+		}
+		return own, nil
+	}
+	service.release(own)
+	if wasAlone {
+		dialOthers()
+	}
+	if othersErr := <-othersEnded; othersErr != nil {
+		return nil, errors.Join(err, othersErr)
+	}
+	return other, nil
+}
+
+// awaitHost returns the host that has the next turn. If none is left, it looks at newer plans for as long as a router may
+// be starting, or a silent host's turn goes on.
+func (d *Dialer) awaitHost(ctx context.Context, c *call) (*Host, error) {
+	for ctx.Err() == nil {
+		plan := d.planOf(c.service)
+		host, whyNone := plan.choose(c)
+		if host != nil {
+			return host, nil
+		}
+		waited := time.Since(c.began)
+		mayGetHost := plan.isPending() && waited < flow.MaxRestartTime
+		if !mayGetHost && c.openTurns.Load() == 0 {
+			return nil, whyNone
+		}
+		d.want(c.service)
+		cadence.Sleep(ctx, min(planInterval+waited/4, silence))
+	}
+	return nil, ctx.Err()
 }
 
 // patience returns how long to wait for a host alone. It leaves the next host half of the time until ctx's deadline.
@@ -137,40 +168,26 @@ func patience(ctx context.Context, host *Host) time.Duration {
 	return silence + host.Price
 }
 
-// try takes one host's turn. It closes c unless the caller gets that.
-func (d *Dialer) try(ctx context.Context, c *conn, to netip.AddrPort, results chan<- result) {
-	socket, err := d.connect(ctx, to)
-	if err != nil {
-		c.service.release(c)
-	} else {
-		c.service.establish(c, socket)
-	}
-	select {
-	case results <- result{c, err}:
-	case <-ctx.Done():
-		if err == nil {
-			c.Close()
-		}
-	}
-}
-
 // A call is one use of DialContext.
 type call struct {
 	network, service string
 	port             uint16
-	hash             uint64   // takes the place of lb.Flow.Conn, since the connection has no port yet
-	tried            []string // the IDs of the hosts that have had their turn
+	hash             uint64 // takes the place of lb.Flow.Conn, since the connection has no port yet
+	began            time.Time
+	tried            []string // the IDs of the hosts that have had their turn; only the latest turn uses it
+	openTurns        atomic.Int32
+	endTurns         func()
 }
 
-func parseCall(network, address string) (c call, _ error) {
+func parseCall(network, address string) (*call, error) {
 	name, port, _ := net.SplitHostPort(address)
 	number, err := strconv.ParseUint(port, 10, 16)
 	if err != nil || name == "" {
-		return c, fmt.Errorf("node: dial %q: give a service's name and port, such as stock:9000", address)
+		return nil, fmt.Errorf("node: dial %q: give a service's name and port, such as stock:9000", address)
 	}
-	c = call{network: network, service: name, port: uint16(number), hash: rand.Uint64()}
+	c := &call{began: time.Now(), network: network, service: name, port: uint16(number), hash: rand.Uint64()}
 	if !slices.Contains([]string{"tcp", "tcp4", "tcp6"}, network) {
-		return c, c.wrap(net.UnknownNetworkError(network))
+		return nil, c.wrap(net.UnknownNetworkError(network))
 	}
 	return c, nil
 }

@@ -55,8 +55,9 @@ func (b *Builder) ReportSaturation(sp *spec.Spec, now time.Time) {
 	for i := range sp.Services {
 		s := &sp.Services[i]
 		counts := b.Engine.Control().Load.Service(s.Name)
+		clients := counts.Served + counts.RedirectedOut + b.Dialer.Service(s.Name).Opened()
 		saturation, _ := b.Deadlines.Of(s.Name).Memory.LoadOrStore(saturationKey{}, new(price.Saturation))
-		isSaturated := mayHaveLANPrices(s) && saturation.(*price.Saturation).Read(counts.Served+counts.RedirectedOut, now, processors)
+		isSaturated := mayHaveLANPrices(s) && saturation.(*price.Saturation).Read(clients, now, processors)
 		b.Table.SetSaturated(s.Name, isSaturated)
 	}
 }
