@@ -16,7 +16,7 @@ import (
 
 // runIfChild does not return in the child processes of a cluster.
 func runIfChild() {
-	launch.Main(new(nodeRole), new(serverRole), new(clientRole), new(parkingRole), new(crowdRole), new(webClientRole))
+	launch.Main(new(nodeRole), new(serverRole), new(clientRole), new(parkingRole), new(crowdRole), new(webClientRole), new(callerRole))
 }
 
 // A cluster is what all measurements with real kernels have: hosts for routers, and a client.

@@ -19,6 +19,8 @@ func runLinks(context.Context, *options) (*report, error) { return nil, errLinux
 
 func runPolicy(context.Context, *options) (*report, error) { return nil, errLinux }
 
+func runCalls(context.Context, *options) (*report, error) { return nil, errLinux }
+
 func runWeb(context.Context, *options) error { return errLinux }
 
 func runFaults(context.Context, *options) (*report, error) { return nil, errLinux }

@@ -5,6 +5,7 @@
 //	go run ./internal/lab/bench -rewrite  translation, compared with gopacket
 //	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/lab/bench -policy   the default policy under wrk, compared with DNS alone and HAProxy
+//	go run ./internal/lab/bench -calls    hosts that call their own cluster, compared with an HAProxy on each
 //	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/lab/bench -memory   what a router takes from its host, compared with HAProxy
 //	go run ./internal/lab/bench -soak     millions of connections, to find leaks
@@ -78,6 +79,7 @@ func parseOptions() *options {
 	modeFlag("rewrite", runRewrite, "measure translation")
 	modeFlag("lab", runLab, "measure whole networks")
 	modeFlag("policy", runPolicy, "measure the default policy under wrk, compared with DNS alone and HAProxy")
+	modeFlag("calls", runCalls, "measure Node.DialContext, compared with an HAProxy on each host and with direct dials")
 	modeFlag("instructions", runInstructions, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	modeFlag("memory", runMemory, "measure the memory of routers and of HAProxy, idle and after many connections")
 	modeFlag("soak", runSoak, "run many connections through the engine, to find leaks")
@@ -89,7 +91,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.from, "from", "", "print the report of the web clusters again, from the files of earlier -json that match this pattern")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians. With 0, -lab measures only its comparisons; -web has at most as many as its scenarios have seeds")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
-	flag.Float64Var(&o.seconds, "seconds", 0, "how long each measurement of -lab or -idle takes (default 3), of -policy (2), or of -links (10)")
+	flag.Float64Var(&o.seconds, "seconds", 0, "how long each measurement of -lab, -calls or -idle takes (default 3), of -policy (2), or of -links (10)")
 	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated; "+
 		"all routers share the cores, and 64 can overload two", func(list string) error {
 		for item := range strings.SplitSeq(list, ",") {
@@ -104,7 +106,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.bindings, "bindings", 0, "measure what this many bound clients cost each router, while 200 new ones come in a second")
 	flag.IntVar(&o.visitors, "visitors", 0, "simulate a persistent service with this many visitors at a time, and compare the ways to place them")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps, 10kb (which runs only if named); "+
-		"for -links, -policy and -web, the rows whose names match this regular expression")
+		"for -calls, -links, -policy and -web, the rows whose names match this regular expression")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its name in the tables, such as 'HAProxy, splicing', 'dpr/tun, L2' (which is node.Start), 'water, L2' or 'bare engine, L2'; "+
 		"for -policy, 'BPF', 'user space', 'command, BPF' or 'command, user space'; for -links, a column of carom; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
@@ -117,7 +119,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short. "+
 		"For -links, how many clusters of eight hosts without routers do (default 3); a router doubles a cluster's cost, or triples it in user space")
 	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault, and -memory before each row")
-	flag.Func("datapath", "for the faults and -million, bpf (the default) or userspace", func(name string) error {
+	flag.Func("datapath", "for the faults, -calls and -million, bpf (the default) or userspace", func(name string) error {
 		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
 			return errors.New("give bpf or userspace")
 		}
