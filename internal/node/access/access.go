@@ -19,19 +19,7 @@ var inside = hook.Node.(hook.Funcs[node.Config, node.Node])
 
 // Start is node.Start on any machine.
 func Start(m platform.Machine, cfg node.Config) (*node.Node, error) {
-	return start(m, Source(cfg), status.Drains{})
-}
-
-func start(m platform.Machine, source spec.Source, drains status.Drains) (*node.Node, error) {
-	first, err := source(nil)
-	if err != nil {
-		return nil, err
-	}
-	s, err := supervisor.Start(m, first, source, drains)
-	if err != nil {
-		return nil, err
-	}
-	return inside.NewNode(s), nil
+	return inside.Start(m, cfg, Source(cfg), status.Drains{})
 }
 
 // A Command is the configuration of the carom command's node, or of a rig that stands for the command.
@@ -42,11 +30,13 @@ type Command struct {
 }
 
 // Start starts the command's node on a machine.
-func (c Command) Start(m platform.Machine) (*node.Node, error) { return start(m, c.Source(), c.Drains) }
+func (c Command) Start(m platform.Machine) (*node.Node, error) {
+	return inside.Start(m, c.Config, c.Source(), c.Drains)
+}
 
-// Source is the function Source for the command, which has a socket of its own.
+// Source returns the function that resolves and validates the command's configuration.
 func (c Command) Source() spec.Source {
-	c.NoSocket = true
+	c.NoSocket = true // The command opens its own.
 	source := Source(c.Config)
 	return func(old *spec.Spec) (*spec.Spec, error) {
 		sp, err := source(old)
@@ -58,7 +48,7 @@ func (c Command) Source() spec.Source {
 		if old == nil {
 			return sp, nil
 		}
-		return sp, sp.ValidateChange(old)
+		return sp, sp.ValidateChange(old) // The first comparison has seen only the old CommandSettings.
 	}
 }
 

@@ -3,8 +3,10 @@
 package hook
 
 import (
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/node/spec"
 	"github.com/carom-dpr/carom/internal/node/supervisor"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // Node is a Funcs[node.Config, node.Node]. Package node sets it when it is initialized. This package cannot name these types,
@@ -13,7 +15,7 @@ var Node any
 
 // Funcs are functions of package node. Package access explains them.
 type Funcs[Config, Node any] struct {
-	NewNode    func(*supervisor.Supervisor) *Node
+	Start      func(platform.Machine, Config, spec.Source, status.Drains) (*Node, error)
 	Supervisor func(*Node) *supervisor.Supervisor
 	Source     func(Config) spec.Source
 	Draft      func(Config) *spec.Spec
