@@ -78,6 +78,8 @@ const (
 	silence = 150 * time.Millisecond
 	// planInterval is how soon a call that has no host left first looks for a newer plan.
 	planInterval = 5 * time.Millisecond
+	// maxWait ends the wait for a router that is stuck. One that works ends it sooner, with a plan that is not pending.
+	maxWait = 2 * flow.MaxRestartTime
 )
 
 // DialContext is Node.DialContext.
@@ -150,7 +152,7 @@ func (d *Dialer) awaitHost(ctx context.Context, c *call) (*Host, error) {
 			return host, nil
 		}
 		waited := time.Since(c.began)
-		mayGetHost := plan.isPending() && waited < flow.MaxRestartTime
+		mayGetHost := plan.isPending() && waited < maxWait
 		if !mayGetHost && c.openTurns.Load() == 0 {
 			return nil, whyNone
 		}
