@@ -93,10 +93,7 @@ const webAndGameOnBoth = `[{name: web, port: 80, policy: rr, addrs: [198.51.100.
 // firewallCheckSituation plays admitOnlyAtTheEntry, and then more, which may be nil.
 func firewallCheckSituation(name string, ban, more func(*site)) situation {
 	return situation{
-		name: name, hosts: 2, noNAT: true, services: webAndGameOnBoth,
-		arrange: func(s *site) {
-			ban(s)
-		},
+		name: name, hosts: 2, noNAT: true, services: webAndGameOnBoth, arrange: ban,
 		play: func(s *site) {
 			admitOnlyAtTheEntry(s)
 			if more != nil {

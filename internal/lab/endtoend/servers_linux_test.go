@@ -120,7 +120,7 @@ func (h *host) awaitLine(command string, words ...string) {
 	})
 }
 
-// awaitLine is that of the host, but does nothing in the control.
+// awaitLine calls the host's awaitLine, except in the control, which has no routers.
 func (s *site) awaitLine(h *host, command string, words ...string) {
 	s.t.Helper()
 	if !s.control {
