@@ -80,7 +80,9 @@ func (f *Facts) decide(s *spec.Service, snap *lb.Snapshot, hosts []eligibility.H
 	}
 	o.Constraints = applyDecisions(snap, o.Decisions)
 	o.Constraints.Failing = f.addUnreachable(o.Constraints.Failing)
-	o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, decisions))
+	if !f.NoRedirects { // An ejected peer gives up its unanswered UDP flows, which could then only come to this host.
+		o.applyEjections(s, snap, eligibility.HeedGuesses(hosts, decisions))
+	}
 	o.Constraints.NoRedirects = f.NoRedirects
 	o.Constraints.Direct = s.Direct
 	for i := range f.Cluster.Peers {
