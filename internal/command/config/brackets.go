@@ -23,6 +23,9 @@ func padValues(text []byte) []byte {
 }
 
 func unpadValues(n *yaml.Node) {
+	if n.Value == padding { // a field without a value, as in {"check" :, port: 80}
+		n.Tag = "!!null"
+	}
 	n.Value = strings.ReplaceAll(n.Value, padding, "")
 	for i, child := range n.Content {
 		if name, ok := strings.CutSuffix(child.Value, ":"+padding); ok && n.Kind == yaml.MappingNode && i%2 == 0 {
