@@ -40,7 +40,8 @@ type cluster struct {
 // An api is the API server, as far as the manifest gives rights to it. Its methods may be called concurrently.
 type api interface {
 	// watch keeps a copy of the cluster until ctx is done, and calls changed after each change. It returns when the
-	// first copy is complete, or else when starting is done.
+	// first copy is complete, or else when starting is done. So a router that starts while the server is away waits.
+	// Meanwhile the node's pods serve the clients that dial it, and connections that were redirected before go on.
 	watch(ctx, starting context.Context, changed func()) error
 	// read returns that copy. While the server is away, it stays as it is.
 	read() cluster

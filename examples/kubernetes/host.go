@@ -19,6 +19,9 @@ type host interface {
 	listens(dpr.Proto, netip.AddrPort) (bool, error)
 	// usesIPVS reports whether kube-proxy runs in that mode. Such a node takes each address in a Service's status for
 	// its own, so a listed node can no longer reach it.
+	//
+	// Limit: a change to the mode iptables leaves the interface kube-ipvs0 behind, so the node goes on refusing all
+	// Services until the operator deletes that interface.
 	usesIPVS() bool
 	// remove removes what a stopped router has left.
 	remove(node.Config) error

@@ -13,7 +13,7 @@ const (
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
 	// lossyProbeFall replaces probeFall on a lossy path, and on all paths while this host's link may be lossy. They would
-	// otherwise break or change their modes by chance.
+	// otherwise break or change their modes by chance. So a path that really breaks meanwhile is noticed that much later.
 	lossyProbeFall = 20
 	// baseMTU is the length of the probes that every working path carries (RFC 791; RFC 8899, section 5.1.2).
 	baseMTU = 576

@@ -82,6 +82,9 @@ func (x *probedPath) belongsInRound(now time.Time, longestIdle *probedPath) bool
 	}
 	// Of the idle paths, each round probes one. Without that, a path that breaks while no client comes would go unnoticed
 	// until it has delayed the first clients.
+	//
+	// Limit: an idle cluster of 16 hosts takes up to 18 s to notice. Until then, a new TCP client may take the broken
+	// path, and is only delayed, since its SYN is redispatched. UDP datagrams on that path are lost.
 	if x.isIdle() {
 		return x == longestIdle
 	}

@@ -33,6 +33,13 @@ func (r *Rules) Close() { r.route.Close() }
 // FindUplink returns the default route by which replies from one of this host's addresses leave an interface, if only a
 // rule for a mark, port, protocol or user leads there. Otherwise the ordinary routes apply, and the result is zero. An
 // index of 0 stands for the interface that has the address. On a point-to-point link the result may have no Addr.
+//
+// Limit: the first rule that leads out of the interface decides, which may not be the one that the server's packets match.
+//
+//   - If the interface has two gateways, only rules that match the source address tell them apart.
+//   - If no rule leads out of it, IPv6 replies work only if the host's best route to the client goes through it.
+//   - Without BPF, the dialled address must be on the interface itself, and not on lo.
+//   - A VPN's rule that lets its own marked packets out of the interface may be chosen, and the replies then bypass the VPN.
 func (r *Rules) FindUplink(from netip.Addr, index int) Gateway {
 	selectors := r.listSelectors(from)
 	if len(selectors) == 0 {

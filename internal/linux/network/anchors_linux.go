@@ -19,7 +19,8 @@ type anchor struct {
 	last          *netlink.LinkAttrs // of the interface, when it was last found
 }
 
-// followInterfaces finds the anchors' interfaces, and gives all interfaces their roles.
+// followInterfaces finds the anchors' interfaces, and gives all interfaces their roles. So an address may move from a card
+// to a bridge, bond, macvlan or VLAN, and back, while the router runs.
 func (h *Host) followInterfaces() error {
 	h.proxyMu.Lock()
 	frontends := h.frontends

@@ -78,6 +78,9 @@ func (h *Host) findFurtherCards() (names []string, _ error) {
 }
 
 // parentAnswers reports whether an interface is a macvlan whose clients may arrive on its parent instead.
+//
+// Limit: new clients that arrive at the parent are not balanced. The sysctl net.ipv4.conf.all.arp_ignore=1 keeps the
+// parent from answering ARP for the macvlan's address.
 func (h *Host) parentAnswers(link netlink.Link) (bool, error) {
 	isParent := func(a anchor) bool { return a.given != "" && a.last.Index == parentOf(link) }
 	isOmitted := len(h.cfg.Interfaces) > 0 && !slices.ContainsFunc(h.anchors, isParent)
@@ -91,6 +94,10 @@ func (h *Host) parentAnswers(link netlink.Link) (bool, error) {
 
 // listAnswering returns the indexes of the interfaces that have another address of an IPv4 address's network. IPv6 answers
 // only where the address is. The caller holds mu, and has cached the addresses.
+//
+// Limit: a card with another netmask counts as on another network. If the gateway begins to send to it, redirected UDP
+// flows move to the entry host, and redirected TCP connections break unless Interfaces lists both cards. So all cards
+// in one network need the same mask.
 func (h *Host) listAnswering(a netip.Addr) []int {
 	// A network that only overlaps is another one. But an address may have none of its own, as a /32 on a dummy.
 	var home []netip.Prefix
