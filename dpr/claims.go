@@ -82,6 +82,7 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) control.Cl
 // keepOutgoing is for a UDP flow that this host has begun from a service's port, as ntpd does with its upstream
 // servers. It tells the kernel to deliver the answers in that flow without the engine. It returns false if the kernel
 // knows that a client has begun the flow after all.
+// A call in which a media server sends the first datagram is such a flow, too.
 func (c *claims) keepOutgoing(entry *flowtable.Entry) bool {
 	// From now on the flow does not count as unanswered. If the call fails, a client has sent in the flow already. If
 	// it succeeds, the engine will not see the answers.

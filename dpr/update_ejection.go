@@ -27,6 +27,7 @@ import (
 // Limit: in the mode L2, the entry host sees no SYN-ACK of a peer, and cannot check a client's ACK against it. So a SYN
 // that was redispatched to another peer in that mode is no evidence against the silent one. And, as in dpr/node, a
 // forged SYN with a blind ACK counts as a completed handshake, which keeps the silent peer in use.
+// So without a tunnel, the entry host notices a silent peer only while its own server works.
 
 // trialPause is how long an ejected peer in the mode L2 gets fewer trials after it has had one. A trial is a new flow
 // that is sent to an ejected peer to test it. In that mode its handshake cannot be intercepted, so its client waits for

@@ -17,6 +17,8 @@ import (
 // A LAN is an Ethernet in memory, for the tests of programs that run a [dpr.Router] of their own. Its hosts have the
 // stacks of a [Cluster]'s hosts, but no nodes. Only [NewLAN] makes one. Its methods, and those of its hosts, may be called
 // from several goroutines.
+//
+// loadinfo.Join still opens real sockets, so a test that calls it cannot use the simulated clock of testing/synctest.
 type LAN struct {
 	mu      sync.Mutex
 	network *inmem.Cluster // nil after Close

@@ -27,6 +27,9 @@ const (
 // A dropped packet tells a client nothing, while a refusal sends it to its next address at once. So a wait helps only if
 // the router is soon back, as that of the command is, or if the client has no better place to go. A program may stay away
 // for long, so its clients wait for one retransmission, which covers a quick restart.
+//
+// The kernel drops the packets of direct clients, too. But nobody waits if the router would have given all clients to
+// this host anyway, as in a dry run or if no peer can serve, unless it might have refused or queued them.
 func (f *Facts) chooseWait(s *spec.Service, self *eligibility.Host, decision *eligibility.Decision) Wait {
 	endsWithProgram := slices.Contains(f.EndWithProgram, s.Name)
 	mayBeWrongServer := bindsClients(s) || s.MaxConnections > 0 || len(s.Backup) > 0 || self.Weight == 0

@@ -125,6 +125,7 @@ func (m *udpMover) moveUnserved(st *loopState, now time.Time) {
 // spreadUnreplied places anew, in the background, the unanswered UDP flows of the services to which a host has
 // returned. It asks each host that has flows of the service to release the unanswered ones. That may include the
 // returned host, which may still count the flows that have left it.
+// The policy then chooses once for each flow, so a sender may also move between two other hosts.
 func (m *udpMover) spreadUnreplied(st *loopState, toSpread map[string][]string) {
 	for service, ids := range toSpread {
 		request := releaseRequest(st, service)

@@ -15,6 +15,9 @@ import (
 
 // commandRestartTime is how long a new node leaves the router to a command that may be restarting. systemd restarts a
 // crashed one after 1 s. The time is shorter than the 6 s for which new clients wait for a stopped command.
+//
+// Limit: a node waits only if it finds the command's state in the kernel. There is none at a boot or after some stops,
+// and a node with NoPin finds none. So a program's unit must still be ordered after that of the command.
 const commandRestartTime = 4 * time.Second
 
 var (
