@@ -28,6 +28,9 @@ import (
 //
 // The full host cannot keep the SYN itself, since that would look like silence to the entry host. nftables' "ct count"
 // cannot do the counting: a few half-open handshakes would block a server for a minute.
+//
+// Limit: in a SYN flood, a client that was admitted without a slot is connected, but its data waits until a slot is
+// free, even beyond handshake.MaxWait.
 
 // fullMark is the urgent pointer of the TCP reset by which a serving host tells an entry host that it has no free slot.
 // An entry host that does not know the mark takes that reset for an ordinary refusal, and tries the next host.
@@ -182,6 +185,10 @@ func (c *callState) admitSegment(j *job, entry *flowtable.Entry) bool {
 // completesHandshake reports whether a client's segment acknowledges the server's SYN-ACK. If the SYN-ACK may have left
 // this host without passing the engine, the engine does not know its sequence number, and takes any ACK for the right
 // one.
+//
+// Limit: at an address that the hosts share, or after the router's restart, a forged ACK can therefore keep or take a
+// slot in user space. A late segment of an ended connection can likewise hold one for about 3 s. An ACK with the right
+// number passes even if its checksum is wrong.
 func (c *callState) completesHandshake(j *job, entry *flowtable.Entry) bool {
 	if c.nat.hasSYNACK(entry) {
 		return c.nat.acknowledgesSYNACK(entry, j.hdr)

@@ -28,6 +28,9 @@ import (
 // Limit: after a restart, the next router knows nothing of the handshakes that need no translation, whether they were
 // presumed or intercepted. So an ACK that comes after the restart is not checked against the limit, and its connection
 // counts only from the next scan of this host's sockets.
+//
+// Limit: if a client resets a connection that is older than the router, only the next lookup frees its slot. A new
+// connection on the same ports keeps that slot, even if the limit has been lowered.
 
 // presumeConnection makes a SYN that has taken a connection slot count as a connection at once, so that its ACK need
 // not be intercepted. It returns false, and changes nothing, if the server is too near its limit for that.

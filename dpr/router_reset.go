@@ -23,6 +23,9 @@ import (
 //
 // A SYN-ACK suits for two more reasons. It passes a NAT that would drop other segments outside the window. And it takes
 // a connection off the nftables fast path, so that the client's ACK reaches the Router.
+//
+// Limit: if a firewall in front of a client drops a SYN-ACK in the middle of a connection, that client may get no
+// reset.
 type resetter struct {
 	engine   *Engine
 	out      outputs

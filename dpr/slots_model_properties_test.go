@@ -34,7 +34,7 @@ func (w *slotWorld) violate(p slotProperty, format string, args ...any) {
 }
 
 // checkLimit is called when an ACK has opened a socket. A router cannot check a handshake that is older than itself; see
-// FAULTS.md.
+// limit_presumed.go.
 func (h *slotHost) checkLimit(opened *slotSocket) {
 	if opened.client.entry != h {
 		h.seen.redirected++
@@ -99,7 +99,7 @@ func (w *slotWorld) maxIdleTime() time.Duration { return 3*w.maxRoundTrip() + 5*
 func (w *slotWorld) maxRoundTrip() time.Duration { return 2 * millis(slices.Max(w.LinkMillis[:])) }
 
 // checkFreeSlots requires that a host with a free slot soon admits somebody, if a client waits. blockedSince is when the
-// host last admitted a client, or could not have. A queue works in rounds, so it may fill other hosts first; see FAULTS.md.
+// host last admitted a client, or could not have. A queue works in rounds, so it may fill other hosts first; see package handshake.
 func (w *slotWorld) checkFreeSlots() {
 	if w.LossPercent > 0 || w.JitterMillis > 0 {
 		return
@@ -199,7 +199,7 @@ func (w *slotWorld) checkSlotsAreFree() {
 // checkShares compares how many clients of each entry host were served. work is how long a connection lasts on average.
 func (w *slotWorld) checkShares(served [numSlotHosts]int, work time.Duration) {
 	factor := 2
-	if isShort := work < 30*w.maxRoundTrip(); isShort { // see FAULTS.md
+	if isShort := work < 30*w.maxRoundTrip(); isShort { // see slots.Reservations
 		factor = 3
 	}
 	if slices.Max(served[:]) > factor*slices.Min(served[:]) {

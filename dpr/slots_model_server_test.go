@@ -115,7 +115,7 @@ func (sv *slotServer) noteACK(s slotSegment) {
 }
 
 // noteDropped looks at a client's segment that the router has dropped. The router may take a late segment of an ended
-// connection for a blocked ACK; see FAULTS.md. It does so only if it has seen no SYN-ACK, which the model does not check.
+// connection for a blocked ACK; see completesHandshake. It does so only if it has seen no SYN-ACK, which the model does not check.
 func (sv *slotServer) noteDropped(s slotSegment) {
 	isAcknowledged := func(k *slotSocket) bool { return s.ack == k.isn+1 }
 	if s.has(ack) && !slices.ContainsFunc(sv.handshakes, isAcknowledged) {

@@ -29,6 +29,10 @@ const (
 
 // holdsDrain reports whether a transfer or a request is under way on a connection. age is the time since the drain was last
 // requested.
+//
+// Limit: TLS and HTTP/2 send data of their own. So a slow first request, or a download that the client acknowledges,
+// may look like a monitor, and hold no drain. A monitor's acknowledgement may look like a request, and hold the drain
+// until the next poll.
 func holdsDrain(c *network.ServerConn, age time.Duration) bool {
 	requests, answers := c.Requests, c.Answers
 	silence := min(requests.Silence, answers.Silence)
@@ -98,6 +102,9 @@ type socketListing struct {
 
 // lookAtServers returns the use of each service's server. A host may have very many sockets, so the result lasts much
 // longer than it has taken to get.
+//
+// Limit: it may miss the clients of the IP version that a service lacks if they make only short requests, and close
+// first. And it takes them for served clients if the server closes several of their connections unanswered within 3 s.
 func (r *run) lookAtServers(s *status.Status) map[string]serverUse {
 	const (
 		lifetimePerListTime = 15

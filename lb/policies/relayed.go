@@ -14,7 +14,8 @@ import (
 // peer's idle ones fall short in the same way.
 //
 // Example: three equal hosts have 300 idle connections. Had each client dialled at random, a host would have 100, give
-// or take 8. So h1 keeps its clients until it has 117.
+// or take 8. So h1 keeps its clients until it has 117. A queue needs a smaller difference: two waiting requests are
+// enough beside two idle peers.
 
 // Chance explains so many standard deviations.
 const (

@@ -116,6 +116,8 @@ func (progs *programs) describeAddr(a datapathAddr) (s datapathService) {
 	if isCertain {
 		s.IfindexHasAddr = 1
 	}
+	// Limit: if a host has more cards in one IPv4 network than fit here, redirected UDP flows may move when the gateway
+	// begins to send to a further one. The sysctls arp_ignore=1 and arp_announce=2 keep it from doing so.
 	cards := progs.trustedCardsOf(a.addr())
 	for i := range min(len(cards), len(s.TrustedCards)) {
 		s.TrustedCards[i] = uint32(cards[i])

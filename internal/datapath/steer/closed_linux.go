@@ -28,6 +28,10 @@ import (
 //
 // So the table needs no heartbeat, and knows neither flows nor interfaces: the packets of open connections, of local
 // clients and of the engine have no tag. The router's end leaves the table as it is.
+//
+// Limit: while no router runs, "nft flush ruleset", or a reboot without a saved copy of the table, opens the port until
+// the next router has checked the server. Without pinned state, the router's end may open it, too, although doctor
+// still names the port after a kill. A firewall rule that overwrites the priority of arriving packets may also open it.
 
 const (
 	// priorityUnplaced is the tag; see PriorityFirewallProbe for why it is no mark. A router leaves its table to the next
@@ -44,6 +48,9 @@ const (
 )
 
 // writeFailingOpen adds chainFailingOpen. A UDP flow counts as new until this host's server has answered it.
+//
+// Limit: so a flow whose server never replies, as with syslog, also loses its datagrams while new clients wait for a
+// stopped router, however old it is.
 func (t *table) writeFailingOpen() {
 	tag := nft.SetMeta(expr.MetaKeyPRIORITY, priorityUnplaced)
 	t.AddChain(chainFailingOpen)

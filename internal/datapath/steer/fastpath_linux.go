@@ -150,9 +150,9 @@ func (f *family) updateFastPathAddr(operation, client uint32) nft.Match {
 // it does not. IPv6 has no header checksum, so the rule names the flow label as one, and the kernel adjusts the label
 // instead. That is harmless, since nothing needs the label once a packet has arrived. A leaving packet keeps its label.
 //
-// Limit: recent kernels, such as 7.3, do not adjust the label. They log that message once, and sum the packets in
-// software. Further writes to the TCP header could correct the sum there, but nft could not load such rules from a
-// saved ruleset.
+// Limit: recent kernels, such as 7.3 and patched builds of 6.18, do not adjust the label. With such a card, as mlx5 or
+// Google's gve, they log that message once in each boot, and sum the packets in software. No client fails. Further
+// writes to the TCP header could correct the sum there, but nft could not load such rules from a saved ruleset.
 func (f *family) storeFastPathAddr(offset uint32) nft.Match {
 	store := &expr.Payload{
 		OperationType:  expr.PayloadWrite,

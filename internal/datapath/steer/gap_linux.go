@@ -28,7 +28,8 @@ const gapTable = "carom_replies"
 // drops also end after 30 s, in case the router has died.
 //
 // Limit: if an interface or an address is back before the router has noticed that it was gone, redirected connections
-// may break.
+// may break. That can happen if an address leaves a bridge or a bond, or enters a VLAN, within milliseconds. They may
+// also break if the address moves while the server runs in a container. A drain beforehand prevents both.
 func HoldReplies(interfaces []string, addrs []netip.Addr, services []dpr.Service) error {
 	return withNftables(func(c *nft.Client) error {
 		if len(interfaces) == 0 && len(addrs) == 0 {

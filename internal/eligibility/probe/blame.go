@@ -15,6 +15,9 @@ import (
 //
 // Limit: a host with one peer has no control group, so it always blames the path. And comparisons take turns, so with n
 // lossy paths, each is compared only every 8n s.
+//
+// Limit: if nearly all peers are behind bad links, such as both in a cluster of three, this host takes the loss for its
+// own link's, and goes on redirecting. The policy stay on this host avoids them until they are repaired.
 
 const (
 	// comparedProbes is how many probes each path gets in a comparison. They are measureInterval apart.

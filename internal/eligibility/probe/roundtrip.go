@@ -26,6 +26,10 @@ import (
 // the TCP handshake of that call needs only their kernels. So a quick handshake is a new peer's first sample. Like any
 // other, it counts until maxSamples have followed. It never overrules a decision, since a proxy nearby may have
 // answered it.
+//
+// Limit: if this host's link is full from the time that it first meets a peer, that peer counts as far, and gets few
+// clients, until the first quick reply. A fair queue on the interface prevents that, and price=ignore makes it
+// harmless.
 
 const (
 	// MaxRoundTrip is the longest round-trip time between two hosts for which all deadlines hold.

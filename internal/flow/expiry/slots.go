@@ -16,6 +16,12 @@ import (
 // Such a lookup frees only the slot. The flow keeps its timeouts, still counts as load, and a drain still waits for it.
 // A closed socket may yet deliver its data, and the kernel's connection tracking resumes a connection that it has
 // forgotten when the next segment comes.
+//
+// Limit: if the router cannot see the processes of a server behind NAT, as in another container, two counts go wrong.
+//
+//   - A connection whose FIN waits behind unread data keeps its slot until connection tracking forgets it.
+//   - After connection tracking is flushed, idle connections stop counting until they are used again, so the server can
+//     get more than its limit. That also happens if the NAT changes the clients' addresses.
 
 const (
 	// SlotCheckInterval is how often a host looks up the sockets of the connections that hold slots, while clients wait

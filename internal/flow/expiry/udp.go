@@ -116,7 +116,8 @@ func HasSentSince(idle, silence time.Duration) bool {
 // datagram.
 //
 // Limit: after such a restart, a long-lived flow counts as one-shot again, unless its server has sent three replies in
-// quick succession.
+// quick succession. It counts as load again only after three datagrams in quick succession, so a drain may succeed
+// while slower flows are still in use. A drain before the restart prevents that.
 func (t UDPTimeouts) WithTimeLeft(left time.Duration) (_ flowstate.State, idle time.Duration) {
 	if left <= t.New {
 		return flowstate.UDPNew, t.New - left

@@ -20,6 +20,9 @@ import (
 // may have been lost.
 //
 // Rounds skip the SYN of a client that has stopped retransmitting it; see silence.go.
+//
+// Limit: a queue fills its own host first, so a peer's slot may stay free for some rounds. If a peer's SYN-ACK has not
+// reached a client, the queue takes that peer for full until its next retry.
 
 const (
 	// MaxWait is how long a SYN may wait in a queue.

@@ -14,6 +14,9 @@ import (
 // Windows and older Linux send a SYN after 0, 1, 3 and 7 s. macOS and Linux since 6.5 begin with several pauses of a
 // second. So no pause is more than a second longer than the client's whole wait before it. For example, if a client's
 // SYNs came after 0 and 1 s, the next is expected by 3 s, and the client is silent after 3.4 s.
+//
+// Limit: a client that still waits is skipped until its next SYN if a SYN was lost, if its first pause is 3 s, as on
+// old Windows, or if it waits through a router's restart.
 
 // lastChance is how long before the end of MaxWait a queue stops skipping the SYN of a client that no longer
 // retransmits. Even a queue whose hosts are all full runs several rounds in that time.

@@ -32,6 +32,10 @@ const (
 // Limit: a reservation is not tied to the invited peer, so any peer's SYN can use it. A near peer can thus take the
 // slot that is reserved for a distant one, whose SYN is then refused as "full" again. Queued SYNs normally wait for
 // their own host's invitation, but nothing on this host enforces that.
+//
+// Limit: if all hosts are full, and connections last only a few round trips, a distant entry host's clients get fewer
+// slots than a near one's. With equal queues, they get at least half as many if connections last 30 round trips, and a
+// third as many if they last 8.
 type Reservations struct {
 	length atomic.Int32
 

@@ -14,6 +14,8 @@ import (
 // An entry host refuses the clients of max_connections, but the serving hosts know what holds the connection slots. So the
 // finding needs the descriptions of all hosts. Of the entry hosts that have refused clients, the one with the lowest ID
 // makes it. Thus it appears once, and also if the doctor runs on a host of an older release.
+//
+// Limit: an entry host of v0.2.0 does not describe its refusals. Only its status and its metrics show them.
 
 const (
 	limitCheck = "max_connections"

@@ -217,7 +217,7 @@ func TestGuestFlowtable(t *testing.T) {
 		},
 	}.runAs(t, userspace)
 
-	const exemption = "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast" // as in docs/FAULTS.md
+	const exemption = "meta l4proto { tcp, udp } ct original proto-dst != { 80, 443 } flow add @fast" // as doctor advises
 	situation{
 		name: "exempt", hosts: 2, noNAT: true,
 		arrange: func(s *site) { useFlowtable(s, "eth0, docker0", exemption) },

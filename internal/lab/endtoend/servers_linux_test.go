@@ -54,7 +54,6 @@ var serverSituations = []situation{
 	},
 	{
 		// br_netfilter applies the DNAT rule of a published port before BPF sees the packet, unless it is turned off.
-		// This is a limit in docs/FAULTS.md.
 		name: "published-port-on-bridge", warns: []string{"br_netfilter"}, hosts: 2,
 		arrange: func(s *site) {
 			_, err := os.Stat("/proc/sys/net/bridge") // the module br_netfilter makes it

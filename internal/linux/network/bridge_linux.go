@@ -14,6 +14,8 @@ import (
 //
 // The sysctl exists only once br_netfilter is loaded, so /etc/sysctl.d can set it only if the module is loaded at boot.
 // Rules for a bridge's ports may miss redirected packets in any case, since those are delivered on the bridge itself.
+//
+// Limit: it misses the rules of legacy iptables, and a bridge's own option nf_call_iptables.
 func (h *Host) FindBridgedNAT(view *View, services []dpr.Service) string {
 	for _, s := range services {
 		for _, a := range s.Addrs {

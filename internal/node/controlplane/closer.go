@@ -23,6 +23,17 @@ const closeDelay = 500 * time.Millisecond
 // closeServed enforces Service.CloseIfUnhealthy, like HAProxy's on-marked-down shutdown-sessions, for a server whose check
 // has just gone from passed to failed. It aborts the server's sockets, and the resets take the way of any reply. An
 // unreachable host cannot do that, so its entry hosts reset the clients; see flowsync.Syncer.ResetRedirected.
+//
+// Limit: these cases need a coincidence, and are accepted.
+//
+//   - All servers fail together, and one failed check is enough. The first host to notice may reset its clients, since
+//     no peer has been checked again yet. A Fall of 2 or more prevents that.
+//   - The entry host also takes over the unreachable host's addresses. Its clients' resets may come up to 2 s later,
+//     when it has learnt its peers' connections.
+//   - Only some of an entry host's TCP services have the setting, and that host loses its flows, as in a reboot, while
+//     a peer is unreachable. The other services' connections to that peer are reset, too, before the peer is dead.
+//   - The unreachable host returns. Its server has got no reset, and keeps the idle connections unless it sends
+//     keepalives.
 func (r *Run) closeServed(ctx context.Context, s spec.Service) {
 	if !s.CloseIfUnhealthy || !cadence.Sleep(ctx, closeDelay) {
 		return

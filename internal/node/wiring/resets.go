@@ -16,6 +16,15 @@ import (
 // prompts each client to send a packet, which is answered with a reset. Those that this host serves
 // at the peer's addresses are aborted. Either may take many seconds. So Apply only notes what is due, and
 // the caller of TakeResets does it in the background.
+//
+// Limit: in these cases an idle connection gets no reset, and only keepalives end it.
+//
+//   - The serving host dies, and the entry host's firewall drops invalid packets, with nf_conntrack_tcp_loose=0. The
+//     entry host can then reset few or none of its clients.
+//   - The entry host dies without a takeover, and the serving host's kernel lacks CONFIG_INET_DIAG_DESTROY. The
+//     server's sockets then stay open.
+//   - "carom forget" retires an entry host that still has its address, behind a source filter. The serving hosts close
+//     their ends, but cannot send from that address. "carom remove --force" on the retired host resets the clients.
 
 // ResetTime is how long a router goes on forwarding after it has caused connections to be reset, so that the resets can
 // still pass through it to their clients.
