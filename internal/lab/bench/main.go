@@ -23,6 +23,10 @@
 // writes all samples. -web takes about 45 minutes, and -out keeps its picture.
 // Without further flags, -lab takes an hour, -links 25 minutes, and -policy eight.
 //
+// To compare two versions of carom, build this command from the older one, which must be later than v0.1.0. Then run
+// the newer one with -lab or -policy, and give -baseline the older binary. To run -web in parts, choose rows with
+// -only, and join the runs' -json files with -from.
+//
 // In -faults, 75 % of the connections dial the first host. Long connections are echo sessions, downloads, uploads, and
 // HTTP requests and upgrades through nginx. All transfer data ten times a second, and every byte is checked. Beside
 // them run up to 100 UDP sessions, whose server refuses unknown ones, as a TURN server does. [faultResult] explains the

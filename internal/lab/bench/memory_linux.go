@@ -10,7 +10,8 @@ import (
 	"github.com/carom-dpr/carom/internal/routine/cadence"
 )
 
-// runMemory measures the footprint of HAProxy and of the routers, before and after many connections.
+// runMemory measures the footprint of HAProxy and of the routers, before and after many connections. The routers
+// are embedded in this program, which is several megabytes larger than the command carom, so the command may need less.
 func runMemory(ctx context.Context, o *options) (_ *report, err error) {
 	if err := errors.Join(checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {
 		return nil, err
