@@ -45,27 +45,22 @@ var exitStatuses = []struct {
 func TestCommandsPage(t *testing.T) {
 	root := newRoot(nil)
 	root.InitDefaultCompletionCmd()
-	about, _, _ := strings.Cut(root.Long, "\n\nExit status:") // the table has more
-	var list, sections, statuses strings.Builder
+	var list, statuses strings.Builder
 	for _, c := range root.Commands() {
-		if !c.IsAvailableCommand() {
-			continue
+		if c.IsAvailableCommand() {
+			fmt.Fprintf(&list, "| `%s` | %s |\n", c.CommandPath(), c.Short)
 		}
-		fmt.Fprintf(&list, "| [`%s`](#carom-%[1]s) | %s |\n", c.Name(), c.Short)
-		var help strings.Builder
-		c.SetOut(&help)
-		require.NoError(t, c.Help())
-		fmt.Fprintf(&sections, "\n## %s\n\n```text\n%s```\n", c.CommandPath(), &help)
 	}
 	for _, s := range exitStatuses {
 		fmt.Fprintf(&statuses, "| %d | %s | %s |\n", s.status, s.command, s.meaning)
 	}
-	golden.RequirePage(t, "internal/command", "../../docs/COMMANDS.md", "# Commands\n\n"+about+"\n\n"+
-		"`carom help COMMAND` prints the texts below. The packages install them as manual pages, such as `man carom-drain`.\n"+
+	golden.RequirePage(t, "internal/command", "../../docs/COMMANDS.md", "# Commands\n\n"+
+		"`carom help` says what holds for all commands, and `carom help COMMAND` explains one, with its flags.\n"+
+		"The packages install these texts as manual pages, such as `man carom-drain`.\n"+
 		"[JSON.md](JSON.md) has the keys of `--json`.\n\n"+
 		"| command | purpose |\n| --- | --- |\n"+list.String()+
 		"\n## Exit statuses\n\nA script needs only the exit status. The texts that the commands print may change in any release.\n\n"+
-		"| status | command | meaning |\n| --- | --- | --- |\n"+statuses.String()+sections.String(), *rewrite)
+		"| status | command | meaning |\n| --- | --- | --- |\n"+statuses.String(), *rewrite)
 }
 
 // jsonOutputs has the type that each command prints with --json.
