@@ -35,7 +35,7 @@ var notOurs = []string{
 	// Fields of "go list", gRPC and pgx.
 	"TestGoFiles", "MaxConnectionAge", "MaxConnLifetime",
 	// Packages that only the documents' examples import, and a product.
-	"fasthttp", "grpc", "h2c", "http3", "insecure", "keepalive", "netutil", "pgxpool", "wgtun", "Socket.IO",
+	"fasthttp", "grpc", "h2c", "http3", "insecure", "keepalive", "netutil", "pgxpool", "Socket.IO",
 	// A placeholder.
 	"examples/NAME",
 	// Variables in examples.
