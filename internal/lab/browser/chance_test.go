@@ -29,7 +29,7 @@ func testAimless(t *testing.T, b *browser) {
 		rests bool
 	}{{"pointer", false}, {"pointer", true}, {"steps", false}, {"steps", true}} {
 		t.Run(fmt.Sprintf("%s, rests %v", tt.input, tt.rests), func(t *testing.T) {
-			tab := b.console(t, tt.input, "{}")
+			tab := b.cameraConsole(t, tt.input, "{}")
 			tab.do(chromedp.EmulateViewport(1280, 720))
 			var sum sitting
 			for seed := range *sittings {
@@ -52,7 +52,8 @@ func testAimless(t *testing.T, b *browser) {
 	}
 }
 
-// Only the whole sequence confirms. Its mark does not look like the other tiles, and any of those means no.
+// Only the whole sequence confirms. Its mark does not look like the other tiles, and any of those means no. A hand
+// changes the input without a question.
 func testConfirmation(t *testing.T, b *browser) {
 	for _, tt := range []struct {
 		route         []string
@@ -63,7 +64,7 @@ func testConfirmation(t *testing.T, b *browser) {
 		{[]string{"My way", "Input", "One switch"}, "Switch the camera off?", "Yes, switch off"},
 		{[]string{"My way", "Start over"}, "Forget your settings?", "Yes, forget"},
 	} {
-		tab := b.console(t, "pointer", "{}")
+		tab := b.cameraConsole(t, "pointer", "{}")
 		hasChanged := func() bool {
 			return len(tab.requestedChanges()) > 0 || value[bool](tab, "document.querySelector('#camera').hidden")
 		}
@@ -73,9 +74,7 @@ func testConfirmation(t *testing.T, b *browser) {
 				tab.awaitTitle(tt.question)
 			}
 		}
-		for _, name := range tt.route {
-			tab.pressTile(name)
-		}
+		tab.pressTiles(tt.route...)
 		require.NotEqual(t, tab.colourOf("No"), tab.colourOf(tt.yes))
 		almostConfirm()
 		tab.pressTile("No")
@@ -87,6 +86,11 @@ func testConfirmation(t *testing.T, b *browser) {
 		tab.pressTile(tt.yes)
 		require.True(t, hasChanged(), tt.question)
 	}
+
+	tab := b.cameraConsole(t, "pointer", "{}")
+	tab.pressTiles("My way", "Input")
+	tab.do(chromedp.MouseClickXY(400, 80)) // Hands
+	require.Equal(t, "Press “Here”", tab.text("h1"))
 }
 
 func (t *tab) colourOf(tile string) string {

@@ -128,7 +128,8 @@ func testUnseenDrain(t *testing.T, b *browser) {
 // the router responds, the marked tile of that sequence stays where it is.
 func testQuestionGrowsOld(t *testing.T, b *browser) {
 	const screens = "import('/console/board.js').then(board => board.shown)"
-	tab := b.dashboard(t)
+	tab := b.cameraConsole(t, "steps", "{}")
+	tab.hurry()
 	tab.showConsole("steps", "Hosts", "h3", "Drain", "Yes, drain h3")
 	before := value[int](tab, screens)
 	tab.awaitRedraw()

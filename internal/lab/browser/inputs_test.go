@@ -39,26 +39,33 @@ func (t *tab) passTurns(n int) string {
 func (t *tab) lightYes() {
 	t.Helper()
 	t.pressTile("Drain")
-	if t.passTurns(1) == "No" {
-		t.passTurns(1)
-	}
-	require.Equal(t, "Yes, drain h3", t.passTurns(0))
+	require.Equal(t, "Yes, drain h3", t.passTurns(3))
 }
 
-// However a rescue ends, its light goes out. So the next key does not press the tile that was lit last.
+// However a rescue ends, stray presses after it do not hit the tile that was lit last. The first begins another
+// rescue, which keeps the question open, and lights only No.
 func testEndOfRescue(t *testing.T, b *browser) {
 	tab := b.scanningConsole(t, "hands")
 	tab.pressTile("Hosts")
 	tab.pressTile("h3")
 	tab.do(chromedp.KeyEvent(" "))
-	for name, end := range map[string]func(){
-		"its time is over":          func() { tab.passTurns(30) },
-		"a click between the tiles": func() { tab.do(chromedp.MouseClickXY(1, 250)) },
+	outwait := chromedp.Evaluate[chromedp.Void]("for (let i = 0; i < 30; i++) passTurn()")
+	for name, tt := range map[string]struct {
+		end, press chromedp.Action[chromedp.Void]
+		lit        string
+	}{
+		"its time is over, then clicks on the title": {outwait, chromedp.MouseClickXY(400, 240), ""},
+		"an arrow to Yes, then letters":              {chromedp.KeyEvent(kb.ArrowDown), chromedp.KeyEvent("x"), "Yes, drain h3"},
+		"a click between the tiles, then Space":      {chromedp.MouseClickXY(1, 250), chromedp.KeyEvent(" "), ""},
 	} {
 		tab.lightYes()
-		end()
-		require.Empty(t, tab.passTurns(0), name)
-		tab.do(chromedp.KeyEvent(" ")) // which leaves the question, and begins the next rescue
+		tab.do(tt.end)
+		require.Equal(t, tt.lit, tab.passTurns(0), name)
+		tab.do(tt.press, tt.press)
+		for range 6 {
+			require.Equal(t, "No", tab.passTurns(1), name)
+		}
+		tab.do(tt.press)
 		tab.awaitTitle("h3")
 	}
 	require.Empty(t, tab.requestedChanges())
@@ -99,8 +106,8 @@ func testBrowsersKeys(t *testing.T, b *browser) {
 	require.False(t, value[bool](tab, "import('/console/rescue.js').then(rescue => rescue.isRescuing())"))
 
 	// In a rescue, the lit tile has the focus, and a browser clicks on that even for Ctrl and Space.
+	tab.pressTile("No")
 	tab.do(chromedp.KeyEvent("x"))
-	tab.awaitTitle("h3")
 	tab.lightYes()
 	value[any](tab, "addEventListener('click', () => window.isClicked = true), null")
 	tab.do(chromedp.KeyEvent(" "+kb.Enter, chromedp.KeyModifiers(kb.ModifierCtrl)))
@@ -111,13 +118,24 @@ func testBrowsersKeys(t *testing.T, b *browser) {
 	tab.awaitText("#text", "h3 was drained at")
 }
 
-func testKeysOfPedals(t *testing.T, b *browser) {
-	tab := b.scanningConsole(t, "switch")
-	tab.pressTile("Hosts")
-	tab.pressTile("h3")
-	tab.lightYes()
-	tab.do(chromedp.KeyEvent(kb.PageDown))
-	tab.awaitText("#text", "h3 was drained at")
+// Presses in a steady rhythm find No at a question, however far apart they are. A user who waits can say yes.
+func testSteadyPresses(t *testing.T, b *browser) {
+	for input, signal := range map[string]string{"switch": oneKey, "hands": oneClick} {
+		tab := b.scanningConsole(t, input)
+		tab.pressTiles("Hosts", "h3")
+		value[any](tab, signal+"; null") // with hands, this begins a rescue
+		for _, turns := range [][2]int{{1, 1}, {1, 2}, {2, 2}, {3, 3}, {4, 5}, {6, 6}, {6, 5}, {9, 2}, {1, 1}} {
+			tab.passTurns(turns[0])
+			value[any](tab, fmt.Sprintf(tileNamed, "'Drain'")+".parentNode.focus(); "+signal+"; null")
+			tab.awaitTitle("Drain h3?")
+			require.Equal(t, "No", tab.passTurns(turns[1]), "%s, after %v turns", input, turns)
+			value[any](tab, signal+"; null")
+			tab.awaitTitle("h3")
+		}
+		tab.lightYes()
+		tab.do(chromedp.KeyEvent(kb.PageDown)) // as a pedal sends
+		tab.awaitText("#text", "h3 was drained at")
+	}
 }
 
 // reloadConsole loads the page again, and waits for its tiles.
@@ -172,10 +190,8 @@ func testDamagedSettings(t *testing.T, b *browser) {
 
 // With large tiles, each target of the practice is on the screen, and not where the last one was.
 func testPracticeWithLargeTiles(t *testing.T, b *browser) {
-	tab := b.console(t, "hands", "{size: 'large'}")
-	tab.pressTile("My way")
-	tab.pressTile("More")
-	tab.pressTile("Try it")
+	tab := b.cameraConsole(t, "steps", "{size: 'large'}")
+	tab.pressTiles("My way", "More", "More", "Try it")
 	var last []string
 	for range 5 {
 		names := tab.tileNames()
@@ -184,5 +200,5 @@ func testPracticeWithLargeTiles(t *testing.T, b *browser) {
 		last = names
 		tab.pressTile("Here")
 	}
-	tab.awaitTitle("Five of five")
+	tab.awaitText("#text", "The speed is now yours")
 }

@@ -455,34 +455,6 @@ func testConsoleLaterPages(t *testing.T, b *browser) {
 	require.Contains(t, tab.tileNames(), "My way")
 }
 
-// A stray key leaves a question, so that a second one cannot say yes. Somebody who came with one key still can.
-func testStrayKeys(t *testing.T, b *browser) {
-	tab := b.console(t, "hands", "{scan: 3600000}") // the test lights the tiles
-	tab.pressTiles("Hosts", "h3", "Drain")
-	tab.do(chromedp.KeyEvent("x"))
-	tab.awaitTitle("h3")
-	require.Empty(t, tab.requestedChanges())
-
-	for _, title := range []string{"Drain h3?", "3 of 4 hosts up"} {
-		value[any](tab, "import('/console/board.js').then(board => board.next())")
-		tab.wait(oneKey + ", document.querySelector('h1').textContent === " + quote(title)) // a key soon after another is ignored
-	}
-	tab.awaitText("#text", "h3 was drained at")
-}
-
-// Stray clicks at a steady pace press each screen's first lit tile, so at a question that must be No.
-func testStrayClicks(t *testing.T, b *browser) {
-	tab := b.console(t, "hands", "{scan: 60}")
-	tab.pressTile("Hosts")
-	tab.pressTile("h3")
-	value[any](tab, `addEventListener('focusin', e => {
-		if (e.target.matches('button') && document.querySelector('h1').textContent === 'Drain h3?') window.firstLit ??= e.target.textContent
-	}), null`)
-	tab.pressBySwitch(oneClick, "Drain")
-	tab.wait("!!window.firstLit")
-	require.Equal(t, "No", value[string](tab, "window.firstLit"))
-}
-
 // A double click on "Drain" leaves the warning on the screen, although its second half lands on the middle.
 func testDoubleClick(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")

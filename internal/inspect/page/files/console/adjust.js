@@ -1,8 +1,8 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
+import {isByHead} from './camera.js'
 import {again, home, open, replace} from './screens.js'
 import {listen} from './inputs.js'
-import {isRescuing} from './rescue.js'
 import {practise} from './practice.js'
 import {confirmation} from './sequence.js'
 import {isCamera, resetSettings, saveSettings, settings, usesCamera} from './settings.js'
@@ -15,16 +15,16 @@ const inputs = {
   pointer: {name: 'Camera, by pointer', note: 'Look to a tile, stay to press'},
 }
 
-const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press: () => choose(input)}))
+const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press: click => choose(input, click)}))
 
-// choose changes the input, and lets the user try it. It asks before it switches the camera off, since the
-// user may have no other way to switch it on again. A user who presses with a key has one.
-function choose(input) {
+// choose changes the input, and lets the user try it. It asks before a head switches the camera off, since the
+// user may have no other way to switch it on again.
+function choose(input, click) {
   const change = () => {
     saveSettings({input})
     listen()
   }
-  if (usesCamera() && !isCamera(input) && !isRescuing()) {
+  if (isByHead(click) && !isCamera(input)) {
     const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
     return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))
   }

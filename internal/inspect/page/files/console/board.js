@@ -22,8 +22,9 @@ export let selectedAt = 0 // when the current tile was selected
 //   - {text, marked, unmarked} has one marked tile at a random place, and unmarked tiles everywhere else. The place of
 //     the tile that led here stays empty, and there is no tile that leads back.
 //
-// An item is {name, note, look, press}. If not all items or paragraphs fit, a tile tells screen.more where the rest
-// begins. screen.from skips that many.
+// An item is {name, note, look, press}, and press gets the click's event. If not all items or paragraphs fit, they are
+// divided into pages, and a tile calls screen.more. screen.page counts from 0. A live screen may have become shorter,
+// and then its last page is shown.
 export function show(screen, back) {
   replaceTiles(layOut(screen, back))
 }
@@ -48,7 +49,7 @@ function layOut(screen, back) {
   board.style.setProperty('--columns', columns)
   board.style.setProperty('--rows', rows)
   patch(middle.querySelector('h1'), ...breakable(screen.title))
-  patch(text, ...screen.paragraphs?.slice(screen.from).map(p => p.cloneNode(true)) ?? [screen.text ?? ''])
+  patch(text, ...screen.paragraphs?.map(p => p.cloneNode(true)) ?? [screen.text ?? ''])
   fit(middle)
   return screen.marked ? scatterTiles(screen) : arrangeTiles(screen, back)
 }
@@ -97,31 +98,29 @@ function arrangeTiles(screen, back) {
 
 const distance = (a, b) => Math.hypot(a.x - b.x, a.y - b.y)
 
-const more = (screen, here) => ({name: 'More', press: () => screen.more((screen.from ?? 0) + here)})
-
-// pageItems returns as many items as there are places. "More" leads to the rest.
-function pageItems(screen, places) {
-  const items = screen.items.slice(screen.from)
+// pageItems returns the items of a screen's page, at most as many as there are places. "More" leads to the rest.
+function pageItems({items, page, more}, places) {
   if (items.length <= places) return items
   const here = places - 1
-  return [...items.slice(0, here), more(screen, here)]
+  if (page > 0) return pageItems({items: items.slice(here), page: page - 1, more}, places)
+  return [...items.slice(0, here), {name: 'More', press: more}]
 }
 
-// pageParagraphs removes the paragraphs that do not fit, since a head cannot scroll. It returns the item that leads to
-// them, or the screen's own if all fit.
-function pageParagraphs(screen) {
+// pageParagraphs removes the paragraphs of the other pages, since a head cannot scroll. It returns the item that leads
+// to the next page, or the screen's own on the last one.
+function pageParagraphs({items = [], page, more}) {
   const {bottom} = text.getBoundingClientRect(), all = [...text.children]
   const here = all.findIndex((p, i) => i > 0 && p.getBoundingClientRect().bottom > bottom)
-  if (here < 0) return screen.items ?? []
-  for (const p of all.slice(here)) p.remove()
-  return [more(screen, here)]
+  if (here < 0) return items
+  for (const p of page > 0 ? all.slice(0, here) : all.slice(here)) p.remove()
+  return page > 0 ? pageParagraphs({items, page: page - 1, more}) : [{name: 'More', press: more}]
 }
 
 function tile(item, place) {
   const button = make('button', {className: item.look ?? ''}, make('span', {}, ...breakable(item.name)), item.note ? make('small', {}, item.note) : '')
   button.style.gridArea = `${place.y + 1} / ${place.x + 1}`
   const t = {button, item, ...place}
-  button.onclick = () => { pressed = place; t.item.press() }
+  button.onclick = click => { pressed = place; t.item.press(click) }
   return t
 }
 

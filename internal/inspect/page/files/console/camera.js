@@ -4,7 +4,7 @@ import {Pointer, Steps} from './head.js'
 import {isRescuing} from './rescue.js'
 import {key} from '../api.js'
 import {make} from '../dom.js'
-import {settings} from './settings.js'
+import {settings, usesCamera} from './settings.js'
 import {Tracker} from './tracker.js'
 
 const place = document.querySelector('#camera'), video = place.querySelector('video'), point = place.querySelector('#point')
@@ -17,8 +17,14 @@ const movePicture = () => document.querySelector(smallWindow.matches ? 'body' : 
 smallWindow.onchange = movePicture
 movePicture()
 
-// The time to process the last picture, in ms, and the range of the point's positions.
-export const seen = {ms: 0, lost: false, x: [], y: []}
+// The time to process the last picture, in ms, the range of the point's positions, and whether the camera has failed.
+export const seen = {ms: 0, lost: false, x: [], y: [], hasFailed: false}
+
+// isWatching says whether a head may press tiles. That includes a camera that has yet to start.
+export const isWatching = () => usesCamera() && !seen.hasFailed
+
+// isByHead says whether a head has made a click on a tile. The browser trusts only those of a finger, a mouse or a key.
+export const isByHead = click => isWatching() && !isRescuing() && !click.isTrusted
 
 // measure starts to measure how far the head moves. It returns a function that returns the result,
 // in pixels to each side.
@@ -34,22 +40,34 @@ const say = text => { if (status.textContent !== text) status.textContent = text
 export function follow() {
   let stream, ended = false
   measure()
-  place.hidden = false
+  seen.hasFailed = place.hidden = false
   video.parentNode.hidden = true
   hint.textContent = 'The picture stays in this browser.'
-  start().catch(e => {
-    status.replaceChildren(...explainError(e))
-    hint.textContent = 'Press Space or click here to go on without it.'
-  })
+  start().catch(fail)
   return () => {
-    ended = place.hidden = dot.hidden = true
+    place.hidden = true
+    end()
+  }
+
+  function end() {
+    ended = dot.hidden = video.parentNode.hidden = true
     stream?.getTracks().forEach(track => track.stop())
+  }
+
+  function fail(error) {
+    if (ended) return
+    end()
+    seen.hasFailed = true
+    if (stream) board.deselect() // or else Space would press the tile where the head was last
+    status.replaceChildren(...explainError(error))
+    hint.textContent = 'Press Space or click here to go on without it.'
   }
 
   async function start() {
     if (!navigator.mediaDevices) throw Error('insecure')
     stream = await navigator.mediaDevices.getUserMedia({video: {width, height, frameRate: 30}})
     if (ended) return stream.getTracks().forEach(track => track.stop())
+    stream.oninactive = stream.getTracks()[0].onended = () => fail(Error('ended'))
     video.srcObject = stream
     video.parentNode.hidden = false
     await video.play()
@@ -68,6 +86,7 @@ export function follow() {
 
 // explainError returns what to do if the camera does not work.
 function explainError(error) {
+  if (error.message === 'ended') return ['The camera has stopped. Check it and load the page again.']
   if (error.message === 'insecure') {
     const here = `http://localhost:6090/console/?input=${settings.input}`
     return ['Browsers allow the camera only for pages from the same computer. Run ',

@@ -1,8 +1,8 @@
 // Touch, mouse and keyboard always work. One other input can be active at the same time.
 import * as board from './board.js'
 import {follow} from './camera.js'
-import {endRescue, isRescuing, noteRescue} from './rescue.js'
-import {back, isCareful} from './screens.js'
+import {endRescue, noteRescue} from './rescue.js'
+import {back, isCareful, loading} from './screens.js'
 import {settings, usesCamera} from './settings.js'
 
 const arrows = {ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1]}
@@ -36,9 +36,9 @@ const clicksFocus = e => ['Enter', ' '].includes(e.key)
 
 const isOnMiddle = e => !!e.target.closest('#middle, #camera') && !e.target.closest('a')
 
-// startRescue lights up the tiles in turn. It leaves a question first, or else two stray keys would say yes.
+// startRescue lights up the tiles in turn. It drops the selection first, or else two stray keys could say yes.
 function startRescue() {
-  if (isCareful) back()
+  board.deselect()
   noteRescue(scan({turns: rescueTurns}))
 }
 
@@ -66,13 +66,20 @@ addEventListener('click', e => {
 // scan lights up the tiles in turn. A switch's key presses the lit tile. So does a click on the middle, or anywhere if
 // that is set. A long press counts only once. The scan ends after so many turns without a press, or by the
 // AbortController that it returns. Its light then goes out, since the user has not chosen the tile that was lit last.
+//
+// At a question, a press that was not meant must find No. So No is lit for the first two turns, and again around the
+// turn in which the last press came, where a steady rhythm puts the next one. For example, if Drain was pressed in the
+// sixth turn, Yes is lit in the third and the eighth. If a stray key or click begins the scan at a question, only No
+// is lit.
 function scan({anywhere, turns = Infinity}) {
   const end = new AbortController(), options = {capture: true, signal: end.signal}
   let last = 0, idle = 0, timer
+  let pace = 0 // the turn in which the last tile was pressed
+  let isStray = isCareful || loading // the scan may have begun at a question, and has pressed no tile yet
+  const mayLightYes = () => !isStray && board.hasSelection() && idle > 2 && Math.abs(idle - pace) > 1
   const turn = () => {
     if (idle++ === turns) return end.abort()
-    // A rescue may have begun by accident, so it lights No before Yes.
-    if (isRescuing() && isCareful && !board.hasSelection()) board.last()
+    if (isCareful && !mayLightYes()) board.last()
     else board.next()
     timer = setTimeout(turn, settings.scan)
   }
@@ -81,6 +88,10 @@ function scan({anywhere, turns = Infinity}) {
     e.stopPropagation()
     if (e.repeat || e.timeStamp - last < 300) return
     last = e.timeStamp
+    if (board.hasSelection()) {
+      pace = idle
+      isStray = false
+    }
     idle = 0
     clearTimeout(timer)
     timer = setTimeout(turn, settings.scan)

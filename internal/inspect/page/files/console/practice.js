@@ -2,20 +2,22 @@
 // right speed, and how far the user's head moves.
 import * as board from './board.js'
 import {home, open, replace} from './screens.js'
-import {measure} from './camera.js'
-import {saveSettings, settings} from './settings.js'
+import {isByHead, measure} from './camera.js'
+import {saveSettings, settings, usesCamera} from './settings.js'
 
 const mostTiles = 7
 const targets = [1, 3, 6, 4, 0] // among mostTiles; with fewer tiles they move closer together
 
 export function practise() {
   let hit = 0, missed = 0
+  let isMeasured = true // presses by hand or by key say nothing about a head
   const waits = [], range = measure()
   const round = () => {
     const lit = performance.now()
     const length = Math.min(mostTiles, board.countPlaces())
     const target = Math.floor(targets[hit] * length / mostTiles)
-    const press = i => () => {
+    const press = i => click => {
+      if (usesCamera() && !isByHead(click)) isMeasured = false
       if (i === target) { hit++; waits.push(performance.now() - Math.max(lit, board.selectedAt)) } else missed++
       replace(hit < targets.length ? round : result)
     }
@@ -23,8 +25,8 @@ export function practise() {
     return {title: 'Press “Here”', text: `${hit} of ${targets.length}`, items, exit: {name: 'Skip', press: () => open(home)}}
   }
   const result = () => {
-    const learned = learn(settings, {missed, waits, moved: range()})
-    saveSettings(learned ?? {})
+    const learned = isMeasured && learn(settings, {missed, waits, moved: range()})
+    saveSettings(learned || {})
     const text = learned ? 'The speed is now yours. You can change it under “My way”.' : 'You can make the tiles larger under “My way”.'
     return {title: missed ? `Five, and ${missed} missed` : 'Five of five', text,
       items: [{name: 'Begin', press: () => open(home)}, {name: 'Once more', press: () => replace(practise)}]}
