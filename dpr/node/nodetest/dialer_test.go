@@ -134,11 +134,13 @@ func TestDialledConnectionsAreLoad(t *testing.T) {
 func TestDialerClosesIfUnhealthy(t *testing.T) {
 	for name, tt := range map[string]struct {
 		failing, left string
-		closes, dies  bool
+		closes        bool
+		act           func(*nodetest.Cluster)
 	}{
 		"by default": {failing: "0", left: "012"},
 		"one fails":  {failing: "0", closes: true, left: "12"},
-		"one dies":   {dies: true, left: "02"},
+		"one dies":   {act: func(c *nodetest.Cluster) { c.Kill(1); time.Sleep(30 * time.Second) }, left: "02"},
+		"forgotten":  {act: func(c *nodetest.Cluster) { c.Kill(1); time.Sleep(5 * time.Second); c.Node(0).Forget("host1") }, left: "02"},
 		"all fail":   {failing: "012", closes: true, left: "012"},
 	} {
 		bubble.Run(t, name, func(t *testing.T) {
@@ -146,11 +148,10 @@ func TestDialerClosesIfUnhealthy(t *testing.T) {
 			c := newTiers(t, netip.Addr{}, node.Service{Check: failAt(tt.failing, faultAt), CloseIfUnhealthy: tt.closes})
 			own, _ := callStock(t, c.Node(0))
 			others, _ := callStock(t, c.Node(3))
-			time.Sleep(time.Until(faultAt) + 5*time.Second)
-			if tt.dies {
-				c.Kill(1)
-				time.Sleep(30 * time.Second)
+			if tt.act != nil {
+				tt.act(c)
 			}
+			time.Sleep(10 * time.Second)
 			for _, conns := range [][]net.Conn{own, others} {
 				var answers string
 				asked := time.Now()

@@ -64,18 +64,17 @@ func runCalls(ctx context.Context, o *options) (*report, error) {
 func (w *workload) measureCalls(ctx context.Context, o *options, r *report) (err error) {
 	const rate, p99, atPeer = "calls/s", "99th percentile, ms", "served by a peer, %"
 	var farms []*farm
+	defer func() { err = errors.Join(err, closeFarms(farms)) }()
 	var names []string
 	for _, s := range slices.Concat([]setup{viaDialer}, w.setups) {
-		var f *farm
-		if f, err = newFarm(ctx, w, s); err != nil {
-			return err
-		}
-		defer func() { err = errors.Join(err, f.close()) }()
-		defer f.Kill() // A router that is told to stop would drain first.
-		if err := f.StartRouters(func(i int) launch.Role { return f.caller(i, o) }); err != nil {
+		f, err := newFarm(ctx, w, s)
+		if err != nil {
 			return err
 		}
 		farms = append(farms, f)
+		if err := f.StartRouters(func(i int) launch.Role { return f.caller(i, o) }); err != nil {
+			return err
+		}
 		names = append(names, s.name)
 	}
 	t := newTable(w.name, []string{rate, p99, atPeer}, names)
@@ -106,18 +105,18 @@ func (w *workload) measureCalls(ctx context.Context, o *options, r *report) (err
 
 // startLocalProxies returns a function that starts an HAProxy on each host.
 func startLocalProxies(mode string) func(*farm) error {
-	return func(f *farm) (err error) {
+	return func(f *farm) error {
 		conf := fmt.Sprintf("global\n maxconn 4000\nlisten calls\n mode %s\n bind %s\n balance leastconn\n"+
 			" timeout connect 1m\n timeout client 1m\n timeout server 1m\n", mode, localProxy)
 		for _, h := range f.Hosts {
 			conf += fmt.Sprintf(" server %s %v:%d\n", h.Name(), h.Addr4(), httpPort)
 		}
 		for _, h := range f.Hosts {
-			if _, err = f.StartHAProxy(h, conf); err != nil {
-				break
+			if _, err := f.StartHAProxy(h, conf); err != nil {
+				return err
 			}
 		}
-		return err
+		return nil
 	}
 }
 

@@ -6,7 +6,7 @@ import "encoding/binary"
 const ownLoadLen = 1 + 4
 
 // appendOwnLoads appends the loads that the program reports for its services (OwnLoad), unless b would get longer than
-// maxLen. This field comes last, and so is the first to be left out, since peers can do without it: they then subscribe
+// maxLen. This field comes late, and so is soon left out, since peers can do without it: they then subscribe
 // to load notices, which carry the same figure; see [Notices.Attach].
 func (r *Report) appendOwnLoads(b []byte, maxLen int) []byte {
 	var list []byte

@@ -125,7 +125,8 @@ func (p *Plan) find(c *call, fits func(int) bool) int {
 	found := -1
 	for k := range p.Hosts {
 		i := (int(c.hash>>40) + k) % len(p.Hosts)
-		if fits(i) && (found < 0 || p.Hosts[i].IsLocal) {
+		isPreferred := found < 0 || p.Hosts[i].IsLocal
+		if isPreferred && fits(i) {
 			found = i
 		}
 	}

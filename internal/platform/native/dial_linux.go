@@ -15,11 +15,7 @@ import (
 
 // Dial implements platform.Machine.
 func (Machine) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-	conn, err := (&net.Dialer{Control: setDialerHopLimit}).DialTCP(ctx, "tcp", netip.AddrPort{}, to)
-	if err != nil {
-		return nil, err
-	}
-	return conn, nil
+	return (&net.Dialer{Control: setDialerHopLimit}).DialContext(ctx, "tcp", to.String()) // DialTCP would skip httptrace.
 }
 
 func setDialerHopLimit(network, _ string, c syscall.RawConn) (err error) {

@@ -92,7 +92,8 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 	describe := func(m *reports.Member, report *reports.ServiceReport) dialer.Host {
 		isUnreachable := slices.Contains(o.Constraints.Failing, m.ID)
 		h := dialer.Host{ID: m.ID, IsLocal: m.Local, Addrs: listDialledAddrs(m, report, members), Ports: report.Ports}
-		h.IsLastResort = failsOpen && !isUnreachable && (m.Local || report.Weight > 0)
+		isMeantToServe := m.Local || report.Weight > 0
+		h.IsLastResort = failsOpen && isMeantToServe && !isUnreachable
 		hasClosed := report.Rules&reports.HasClosed != 0 && !failsOpen
 		if hasClosed || isGivenUp(u.facts.Cluster.Peer(m.ID), s) {
 			u.Dialer.Service(s.Name).CloseAt(m.ID)
@@ -110,11 +111,15 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 		h.Price = listed.Price
 		h.IsEjected = decision.Eligible() && !listed.Eligible()
 		mayServe := decision.Eligible() // A peer that drains or is stale may be a former primary.
-		if m.Local { // A router that joins excludes its own host, but calls need not wait for that.
+		if m.Local {
+			// A router that joins excludes its own host, but calls need not wait for that.
 			isOnlyJoining := decision.Reason == eligibility.Joining && report.Healthy
 			mayServe = !decision.Excluded || isOnlyJoining
 		}
-		h.IsLastResort = (h.IsLastResort || mayServe) && !decision.NoFallback
+		h.IsLastResort = h.IsLastResort || mayServe
+		if decision.NoFallback {
+			h.IsLastResort = false
+		}
 		plan.Hosts = append(plan.Hosts, h)
 	}
 	for _, m := range members {
@@ -128,13 +133,16 @@ func (u *rebuild) addDialledHosts(plan *dialer.Plan, s *spec.Service, o *checks.
 // isGivenUp reports whether the engine resets its clients of a peer, which may be nil. But a machine that only lacks its
 // router may be dead to the engine, while it serves the dialer's connections.
 func isGivenUp(p *cluster.Peer, s *spec.Service) bool {
-	if p == nil || !p.Unanswered {
+	if p == nil {
 		return false
 	}
-	if s.CloseIfUnhealthy {
-		return p.State >= cluster.Unreachable
+	switch p.State {
+	case cluster.Unreachable:
+		return p.Unanswered && s.CloseIfUnhealthy
+	case cluster.Dead:
+		return p.Unanswered
 	}
-	return p.State >= cluster.Dead
+	return p.State == cluster.Left && !p.Final // It was forgotten. One that has said goodbye may still have its server.
 }
 
 // listDialledAddrs returns the addresses at which a host's server is dialled. Its node address comes first if that is a
