@@ -22,6 +22,9 @@ type host interface {
 	//
 	// Limit: a change to the mode iptables leaves the interface kube-ipvs0 behind, so the node goes on refusing all
 	// Services until the operator deletes that interface.
+	//
+	// Limit: while the nodes change their mode, the first that has changed lists itself, and can then no longer reach the
+	// others. So carom's Services must be deleted for that time. No test covers such a change.
 	usesIPVS() bool
 	// remove removes what a stopped router has left.
 	remove(node.Config) error

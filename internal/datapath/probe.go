@@ -23,6 +23,10 @@ const (
 // address. So a network that drops packets with another machine's source drops the probe, as it would a redirected
 // client's packet, and no switch learns a wrong place for a real address. For IPv4 it is the dummy address of RFC 7600,
 // and for IPv6 it is in the dummy prefix of RFC 9780.
+//
+// Limit: a firewall between the hosts that admits only certain clients must admit these addresses, too. Otherwise the
+// mode L2 is never chosen. If L2 is forced, probes come from the host's own address instead, so they can pass where real
+// clients fail, as after a guest has migrated to another node of Proxmox.
 func ForeignSource(frontend netip.Addr) netip.Addr {
 	if frontend.Is4() {
 		return foreignSource4

@@ -49,6 +49,9 @@ import (
 // This file keeps the table in place, firewall_probes_linux.go sends the probes and reads their answers, and
 // firewalls_linux.go finds out whether the host has a firewall.
 //
+// Limit: this host's helpers of connection tracking, such as FTP's, do not see a redirected connection, so they open no
+// further ports for it. The operator must open those.
+//
 // Limit: a probe lacks the original's IP options, extension headers and source MAC address, so no rule can match those.
 //
 // Limit: a firewall may ban a client by diverting it with DNAT. That looks like a container's published port, so the
