@@ -17,6 +17,7 @@ import (
 
 // The work of one host must not grow with the cluster, apart from forming. A fleet has no flows and checks no invariants,
 // so it can be far larger than a world. Its calls leave out the verification of each new router, which is one more.
+// Among 256 hosts, forming costs 390 calls, a peer's restart 11, and its death 9.
 func TestWorkOfEachHost(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	size := skip.Size(32, 256)

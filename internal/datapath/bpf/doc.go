@@ -11,7 +11,11 @@
 // arrive, so firewalls and servers see an ordinary connection. Replies leave with the frontend as their source. A NAT
 // table tracks and counts all flows that the host serves.
 //
-// Times in the maps are ticks of 2^30 ns, about a second.
+// Times in the maps are ticks of 2^30 ns, about a second. The names in the maps are stored, so some keep an older word:
+// "stalled" stands for a blocked ACK, and a "lookup" may be a one-shot UDP flow.
+//
+// Like the datapath in user space, the programs forward large segments (GSO) whole, since splitting them costs many
+// times as much. No packet socket listens all the time, since that would cost a host's own packets more than the programs do.
 //
 // A [Datapath] uses only netlink and bpf(2). It does not change the host's addresses, routes, routing rules or sysctls,
 // and in nftables it only adds tables of its own. It needs Linux 6.1 or later with the BPF JIT, and CAP_NET_ADMIN,

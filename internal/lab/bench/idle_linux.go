@@ -41,7 +41,8 @@ const (
 	crowdLinks, crowdRoutes, crowdSockets = 200, 20_000, 2000
 )
 
-// runIdle measures clusters without traffic, one after another.
+// runIdle measures clusters without traffic, one after another. Each router has two services, and sends its reports to
+// each peer by unicast.
 func runIdle(ctx context.Context, o *options) (*report, error) {
 	o.seconds = cmp.Or(o.seconds, 3)
 	if err := lab.Available(); err != nil {
@@ -171,6 +172,7 @@ func addNeighbours(h *lab.Host, hosts int) error {
 }
 
 // addClutter gives a host the interfaces, routes and sockets of other programs, as on a node of Kubernetes.
+// Its router costs no more than the others.
 func (c *idleCluster) addClutter(h *lab.Host) error {
 	for i := range crowdLinks / 2 {
 		if err := h.Netlink().LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprintf("pod%d", i)}, PeerName: fmt.Sprintf("in%d", i)}); err != nil {

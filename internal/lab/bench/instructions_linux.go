@@ -32,6 +32,7 @@ const (
 )
 
 // runInstructions compares carom with IPVS, which many kernels have only as a module, or not at all.
+// Each figure is the tenth percentile of its samples, which leaves out the routers' periodic work.
 func runInstructions(ctx context.Context, o *options) (*report, error) {
 	const command = `go run -exec "$PWD/.ci/kernels 6.1" ./internal/lab/bench -instructions`
 	if name, _ := os.Hostname(); name != "guest" {

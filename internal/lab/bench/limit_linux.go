@@ -29,6 +29,12 @@ func limitedForwarders() []forwarder {
 }
 
 // limitComparison says what a limit that is not reached costs a forwarder in new connections.
+// To measure one, give -forwarder both its name and that of withLimit. The ratios, with their confidence intervals:
+//
+//	carom, local    BPF, a host's own clients         0.86 (0.48 to 0.94)
+//	carom, L2       BPF, redirected clients           1.00 (0.80 to 1.21)
+//	dpr/tun, local  user space, a host's own clients  1.02 (0.96 to 1.13)
+//	dpr/tun, L2     user space, redirected clients    0.88 (0.78 to 1.04)
 func limitComparison(name string) comparison { return comparison{rowHTTPConn, withLimit(name), name} }
 
 // keepsLimit reports whether a router has a limit in force.

@@ -58,6 +58,8 @@ var workloads = []workload{
 }
 
 // runPolicy lets the default policy decide where connections go, which -lab fixes.
+// With keep-alive, new connections are too few to saturate a host, so carom spreads them, however cheap the pages are.
+// In user space, each SYN passes the router's process, even if the dialled host serves the client.
 func runPolicy(ctx context.Context, o *options) (*report, error) {
 	o.seconds = cmp.Or(o.seconds, 2)
 	if err := errors.Join(lab.Available(), checkInstalled("wrk"), checkInstalled("haproxy")); err != nil {

@@ -49,6 +49,7 @@ func processCPU(pids []int) (total float64, err error) {
 }
 
 // footprint returns the memory of processes that their host cannot take back, in bytes: anonymous memory and BPF maps.
+// It leaves out sockets, and the sets of nftables.
 func footprint(pids ...int) (total float64, err error) {
 	for _, pid := range pids {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", pid))

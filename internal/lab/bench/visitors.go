@@ -10,6 +10,7 @@ import (
 // With persistence, only a visitor's first connection is placed. Whichever addresses it dials later, its requests go to
 // the same host. So the simulator needs no bindings: a visitor is one connection with many requests.
 // With DNS alone, a visitor keeps its first address, so the overloaded host's queue never stops growing.
+// The simulation favours least-connections, since that policy can count a visitor's one open connection.
 
 // The columns of the table of visitors.
 const (

@@ -34,6 +34,8 @@ const (
 
 // What a change in the cluster costs each host does not grow with the cluster, and idling and lost reports cost nothing.
 // The figures are means over all hosts, since a few, such as a standby, must call everybody. The option -v prints them.
+// Among 16 listed hosts, forming costs 45 calls, a peer's restart 12, and its death 10. Among 64, they cost 189, 14 and 16.
+// An idle cluster makes no calls, even if 2 % of its packets are lost.
 //
 // An attempt that gets no connection costs no TLS handshake, and is printed but has no limit. Most are verifications
 // that a new host turns away, because it has not heard of the caller yet.
