@@ -21,6 +21,17 @@ func (c *Log) Dropped() uint64 { return c.dropped.Load() }
 
 // Write logs each connection of the logged services when its choice has settled, until ctx is done. Then it logs the
 // remaining ones. self is this host's ID. One goroutine at a time may call it.
+//
+// A record has the time of its connection's first packet, but is written after settleTime, or later still if the client
+// repeats its SYN. A handshake that is never completed is logged, too.
+//
+// Limit: only the entry host's router writes the log, so these connections get no record:
+//
+//   - Connections that begin while no router runs on the entry host.
+//   - Connections whose records are still unwritten when the router is killed, or a second after it is stopped.
+//   - Flows that bypass the router because it has fallen behind, or because new connections exceed syn_rate. With BPF,
+//     only UDP flows escape the log in this way. The metric carom_capture_packets_total counts their packets.
+//   - Connections that the entry host's firewall keeps from being redirected.
 func (c *Log) Write(ctx context.Context, to slog.Handler, self string) {
 	for ctx.Err() == nil {
 		if holdsSome := c.writeSettled(ctx, to, self, time.Now()); !holdsSome {

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/stretchr/testify/require"
@@ -222,8 +223,9 @@ func testStatesOfHosts(t *testing.T, b *browser) {
 	tab.click("h3")
 	tab.snap("states")
 	tab.click("Take connections of <b>mail again…")
+	require.Equal(t, "For <b>mail, it gets all clients, since no other host takes any.", tab.text("#sure-why"))
 	tab.click("Take again")
-	tab.awaitRedraw()
+	require.Eventually(t, func() bool { return len(tab.requestedChanges()) > 0 }, patience, 20*time.Millisecond)
 
 	tab.showConsole("hands")
 	tab.awaitText("#text", "1 unhealthy, 1 with a drained service")
@@ -247,11 +249,9 @@ func testListsOfConnections(t *testing.T, b *browser) {
 	}
 	tab := b.dashboard(t)
 	tab.override("/api/explain", tab.respond(append(connections(2, "closing"), append(connections(1, "established"), connections(23, "closed")...)...)))
-	value[any](tab, "(form => { form.client.value = '198.18.0.9'; form.requestSubmit() })(document.querySelector('#find')); null")
-	tab.awaitText("#found", "had 1 open connection.")
+	tab.search("198.18.0.9", "had 1 open connection.")
 	require.Regexp(t, `^.*\s+Open\s+.* is served by h3.*\s+Ended or closing: only the first 20 of 25\s+.* was served by h3`, tab.text("#found"))
 	require.Equal(t, 1, strings.Count(tab.text("#found"), "is served"))
-	tab.snap("search")
 
 	const silence = "host h2: it does not respond"
 	tab.override("/api/events", tab.respond(append(lines(events()), object{"error": silence})))
@@ -263,6 +263,13 @@ func testListsOfConnections(t *testing.T, b *browser) {
 	}))
 	tab.do(chromedp.Reload())
 	tab.awaitText("#events", "This list is incomplete. The router says: "+silence)
+	tab.click("h3")
+	tab.awaitText("#rows", "h3 had 1 open connection")
+	require.Contains(t, tab.text("#rows"), "198.18.0.9:41000 dialled h1 and is served by h3.")
+	tab.click("198.18.0.9:41000")
+	tab.awaitText("#found", "it had the fewest")
+	tab.click("List ended ones")
+	tab.awaitText("#rows", "more than 100 ended connections, served or redirected. This list is incomplete.")
 	tab.showConsole("hands", "Connections", "h3")
 	require.Equal(t, []string{"Ended ones", "198.18.0.9:41000", "Back"}, tab.tileNames())
 	require.Regexp(t, `^Open at .*: 1$`, tab.text("#text"))

@@ -87,6 +87,13 @@ func (t *tab) askToDrain(id string) {
 	t.click("Drain…")
 }
 
+// search looks for a client, and waits for a text in the result.
+func (t *tab) search(client, text string) {
+	t.Helper()
+	value[any](t, "(form => { form.client.value = '"+client+"'; form.requestSubmit() })(document.querySelector('#find')); null")
+	t.awaitText("#found", text)
+}
+
 // respond returns a handler that always responds with v.
 func (c *cluster) respond(v any) http.HandlerFunc {
 	return c.serve(func(*http.Request) any { return v })

@@ -10,6 +10,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/eligibility"
@@ -70,13 +71,13 @@ func testFailingHistory(t *testing.T, b *browser) {
 	require.Equal(t, "30", tab.text("#rows .served b"))
 	tab.askToDrain("h3")
 	tab.click("Drain h3")
-	tab.awaitText("#headline", "3 of 4 hosts up")
+	tab.awaitText("#headline", "1 drained")
 
 	tab.do(chromedp.Reload())
 	tab.awaitText("#notices", "it is broken")
 	tab.askToDrain("h2")
 	tab.click("Drain h2")
-	tab.awaitText("#headline", "2 of 4 hosts up")
+	tab.awaitText("#headline", "2 drained")
 	tab.override("/api/history", nil)
 	tab.wait("!document.querySelector('#notices').innerText")
 }
@@ -260,21 +261,38 @@ func testEjectedPeers(t *testing.T, b *browser) {
 	}
 }
 
-// Both pages warn before the last host is drained. Afterwards each host serves the clients that dial it.
+// afterOtherTab drains h4, and then clicks on an element. The request blocks the page, so no poll can tell it of that drain.
+const afterOtherTab = `(request => {
+	request.open('POST', '/api/hosts/h4/drain', false)
+	request.setRequestHeader('Carom-Secret', '` + secret + `')
+	request.send()
+})(new XMLHttpRequest()), (%s).click(), null`
+
+// Both pages warn before the last host is drained, even if it has become the last one since their latest figures.
+// Afterwards each host serves the clients that dial it, and the first one that is undrained gets them all.
 func testLastHost(t *testing.T, b *browser) {
 	const warning = "No other host can take the clients of web"
 	tab := b.dashboard(t)
+	tab.setDrained("h2", "h3")
 	tab.askToDrain("h1")
 	require.NotContains(t, tab.text("#sure"), warning)
-	value[any](tab, "import('/api.js').then(api => Promise.all(['h2', 'h3', 'h4'].map(id => api.drain(id, true)))).then(() => null)")
+	value[any](tab, fmt.Sprintf(afterOtherTab, "document.querySelector('#sure .strong')"))
 	tab.awaitText("#sure", warning)
+	require.Equal(t, []string{"drain h4"}, tab.requestedChanges())
 	tab.click("Drain h1")
 	tab.awaitText("#troubles", "All hosts of web are drained")
 	require.Equal(t, 4, strings.Count(tab.text("#rows"), "Serves only the clients of web that dial it"))
 	require.NotContains(t, tab.text("#rows"), "Gets nothing")
+	tab.click("Take connections again…")
+	assert.Contains(t, tab.text("#sure"), "it gets all clients")
+	tab.setDrained("h1", "h2", "h3")
+	tab.awaitText("#sure", "it gets its share")
 
 	tab.do(chromedp.EmulateViewport(360, 740), chromedp.Navigate(tab.url+"/console/?input=hands"))
 	tab.pressTiles("Hosts", "h1", "Undrain", "Yes, undrain h1", "Hosts", "h1", "Drain")
+	value[any](tab, fmt.Sprintf(afterOtherTab, fmt.Sprintf(tileNamed, "'Yes, drain h1'")))
+	tab.awaitText("#text", "was refused.")
+	tab.pressTiles("Back", "Drain")
 	require.Contains(t, tab.text("#text"), warning)
 	require.Empty(t, value[[]string](tab, clipped))
 	tab.pressTile("Go on")
@@ -282,7 +300,7 @@ func testLastHost(t *testing.T, b *browser) {
 	tab.awaitText("#text", "h1 was drained")
 }
 
-// A dead host's figures are marked as its last ones, and it cannot be drained.
+// A dead host's figures are marked as its last ones, and it cannot be drained. Both pages say who has taken it over.
 func testDeadPeer(t *testing.T, b *browser) {
 	tab := b.open(t, 1280, 860)
 	tab.silence("h2")
@@ -292,6 +310,7 @@ func testDeadPeer(t *testing.T, b *browser) {
 		}
 	})
 	tab.loadDashboard()
+	require.Regexp(t, `^h4 has taken over 198.18.1.2 at .*\.\s+h2 is dead\.$`, tab.text("#troubles"))
 	tab.click("h2")
 	require.Contains(t, tab.text("[data-state=dead] .more"), "from its last report")
 	require.False(t, value[bool](tab, "!!"+fmt.Sprintf(usableButton, "Drain…")))
@@ -300,7 +319,7 @@ func testDeadPeer(t *testing.T, b *browser) {
 	tab.pressTile("h2")
 	require.NotContains(t, tab.tileNames(), "Drain")
 	tab.pressTile("How it is")
-	require.Contains(t, tab.text("#text"), "from its last report")
+	require.Regexp(t, "(?s)h4 has taken over 198.18.1.2.*from its last report", tab.text("#text"))
 }
 
 // New figures and events leave the focus, the scroll position and the selection where they are.
@@ -374,12 +393,12 @@ func testConsoleIsCurrent(t *testing.T, b *browser) {
 
 	tab.pressTiles("h3", "Drain", "Yes, drain h3")
 	tab.awaitRedraw()
-	require.Equal(t, "3 of 4 hosts up", tab.text("h1"))
-	require.Regexp(t, `h3 was drained at .*\d\d:\d\d:\d\d\.`, tab.text("#text"))
+	require.Equal(t, "4 of 4 hosts up", tab.text("h1"))
+	require.Regexp(t, `^1 drained, .* h3 was drained at .*\d\d:\d\d:\d\d\.`, tab.text("#text"))
 	require.Equal(t, []string{"drain h3"}, tab.requestedChanges(), "a change is not repeated")
 
 	tab.silence("h2")
-	tab.awaitTitle("2 of 4 hosts up")
+	tab.awaitTitle("3 of 4 hosts up")
 	tab.do(chromedp.EmulateViewport(360, 740))
 	require.Empty(t, value[[]string](tab, clipped))
 }
@@ -435,14 +454,17 @@ func testConsoleFailsAfterDrain(t *testing.T, b *browser) {
 	tab := b.open(t, 800, 500)
 	tab.do(chromedp.Navigate(tab.url + "/console/?input=hands#key=" + secret))
 	tab.pressTiles("Hosts", "h3", "Drain")
-	tab.override("/api/cluster", hangUp)
+	tab.override("/api/hosts/", tab.serve(func(r *http.Request) any {
+		tab.override("/api/cluster", hangUp)
+		return tab.change(r)
+	}))
 	tab.pressTile("Yes, drain h3")
 	tab.awaitText("#text", "does not respond")
 	require.Equal(t, "h3 was drained", tab.text("h1"))
 
 	tab.override("/api/cluster", nil)
 	tab.pressTile("Refresh")
-	tab.awaitTitle("3 of 4 hosts up")
+	tab.awaitText("#text", "1 drained")
 	require.Equal(t, []string{"drain h3"}, tab.requestedChanges())
 }
 

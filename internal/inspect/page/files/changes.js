@@ -1,5 +1,5 @@
 // Drains and undrains, for all pages: which ones a host offers, what the user is asked first, and what has come of them.
-import {drain, Refused, RouterError} from './api.js'
+import {drain, getCluster, Refused, RouterError} from './api.js'
 import {drains, hasStoppedRedirecting, isDraining, isReporting, listDrainedServices, listRevived, listStranded, listUnhealthyServices} from './hosts.js'
 import {clock, describeDrains, names} from './words.js'
 
@@ -74,6 +74,21 @@ function warnOfUndrain(host, {service}) {
   return warnings
 }
 
+// An Outdated error says that the user has agreed to a change without knowing an obstacle or a warning that holds now.
+export class Outdated extends Refused {}
+
+// recheck throws a Refused error unless a change is still what the user has agreed to. The figures behind the question may
+// be seconds old, and meanwhile somebody else may have drained the last other host.
+//
+// Limit: two users who agree at the same instant both pass, since the hosts share no lock. The pages then say that all
+// hosts are drained, and each host serves the clients that dial it.
+async function recheck(change, accepted) {
+  const cluster = await getCluster().catch(error => { throw new Refused(error.message) })
+  const {obstacle, warnings} = describeChange(cluster, change)
+  const news = obstacle ?? warnings.filter(text => !accepted.includes(text)).join(' ')
+  if (news) throw new Outdated(news)
+}
+
 // An Attempt is the request for a change, and what is known about its result. A request whose response is lost may have
 // made the change, or may still make it. Only the host's later figures can tell.
 export class Attempt {
@@ -81,12 +96,14 @@ export class Attempt {
   doneAt // when the change was confirmed, or first seen in the figures, in ms
   #isMissing = false // the latest figures show that the change has not been made
 
-  constructor(change) { this.change = change }
+  // accepted are the warnings that the user has read.
+  constructor(change, accepted = []) { Object.assign(this, {change, accepted}) }
 
   // send makes the request. The host refuses it if somebody else has changed its drains since the user saw them.
   async send() {
     const {id, on, service, seen} = this.change
     try {
+      await recheck(this.change, this.accepted)
       await drain(id, on, {services: service && [service], expected: seen})
       this.doneAt = Date.now()
     } catch (error) {

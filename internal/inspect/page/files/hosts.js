@@ -30,6 +30,10 @@ export const onlyRedirects = (host, service) => host.services[service].weight ==
 // listUnhealthyServices returns the services for which a host should have a healthy server, and has none.
 export const listUnhealthyServices = host => Object.keys(host.services).filter(name => !host.services[name].healthy && !onlyRedirects(host, name))
 
+// takesClients says whether a host offers to serve new clients of a service.
+export const takesClients = (host, service) =>
+  isReporting(host) && host.services[service]?.healthy && !drains(host, service) && !onlyRedirects(host, service)
+
 // yielding are the reasons of exclusions that end when no other host can serve: that of a backup, and the ejections
 // (see IsEjection in Go).
 const yielding = ['backup', 'no-answers', 'too-quick', 'no-handshake', 'no-completion', 'path-lossy']
