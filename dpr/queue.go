@@ -20,6 +20,8 @@ import (
 //
 // After 10 s, h1 would send A a reset. handshake.Queue decides when to dequeue a SYN. This file chooses its server, and
 // does not ask the policy again: h1 itself, or else the least loaded peer that is not known to be full.
+//
+// The queue ends with the router, so the waiting clients lose their order in a restart.
 
 // queueOf returns the queue in which a SYN waits after host was chosen for it. A service has one queue for all hosts.
 // But with sticky sessions a client must get the chosen host, so each host has a queue of its own.

@@ -24,6 +24,9 @@ const closeDelay = 500 * time.Millisecond
 // has just gone from passed to failed. It aborts the server's sockets, and the resets take the way of any reply. An
 // unreachable host cannot do that, so its entry hosts reset the clients; see flowsync.Syncer.ResetRedirected.
 //
+// It acts once, and only if the clients would now get a healthy peer, or the service has RefuseIfNoneHealthy. So by
+// default a failure of all hosts ends nothing. Neither does a drain, or a router's restart.
+//
 // Limit: these cases need a coincidence, and are accepted.
 //
 //   - All servers fail together, and one failed check is enough. The first host to notice may reset its clients, since
