@@ -9,6 +9,9 @@ import (
 // A router that reads its packets more slowly than they come would make clients wait, and lose their SYNs. So it fails
 // open: the kernel gives new flows to this host's servers without the engine, while the engine goes on with the flows
 // that it knows. dpr.Router decides when to fail open, and this file remembers that it has.
+//
+// Limit: clients that would wait for a stopped router, as with persistence, also wait for one that is behind, and may
+// fail.
 
 // LagMemory is how long a router counts as behind after it has last failed open. It must cover the retransmission of a
 // SYN that the kernel has answered meanwhile, which comes a second later. In a flood the kernel answers with a SYN

@@ -33,6 +33,9 @@ const (
 // Limit: TLS and HTTP/2 send data of their own. So a slow first request, or a download that the client acknowledges,
 // may look like a monitor, and hold no drain. A monitor's acknowledgement may look like a request, and hold the drain
 // until the next poll.
+//
+// Limit: if a remote client uses a container's published port, only the times of its packets are known. So even a
+// monitor holds the drain while packets pass, for up to stallTime.
 func holdsDrain(c *network.ServerConn, age time.Duration) bool {
 	requests, answers := c.Requests, c.Answers
 	silence := min(requests.Silence, answers.Silence)

@@ -15,6 +15,9 @@ import (
 // follow each other on a connection older than YoungTime (30 s). A download that pauses for WorkTime (2.25 s) looks
 // idle afterwards, if its request is older than YoungTime. The first request after a TLS handshake often does not count
 // as waiting.
+//
+// Limit: a proxy's pool has such old connections, so a server that it overloads may show no queue. Slow uploads and some
+// long polls count as waiting, and a steady stream of large messages counts as a download.
 type Work struct {
 	// Active counts the TCP connections and long-lived UDP flows that have had work lately. A flow is active for about
 	// WorkTime (2.25 s) after each of these events, unless it ends sooner:

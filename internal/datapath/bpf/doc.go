@@ -20,4 +20,14 @@
 // A [Datapath] uses only netlink and bpf(2). It does not change the host's addresses, routes, routing rules or sysctls,
 // and in nftables it only adds tables of its own. It needs Linux 6.1 or later with the BPF JIT, and CAP_NET_ADMIN,
 // CAP_BPF and CAP_PERFMON.
+//
+// Limit: before Linux 6.3, the tunnel cannot carry clients of another IP version than the hosts use. A peer gets such
+// clients only in the mode L2, if it has a frontend of their version on the Ethernet of its node address.
+//
+// Limit: if a server sends datagrams in batches (GSO), as QUIC servers do, and the interface's checksum offload is off,
+// the replies to redirected clients have wrong checksums. "ethtool -K eth0 tx on" or the datapath in user space cures
+// that.
+//
+// Limit: a packet with too many IPv6 extension headers, and some fragments that split a header, are dropped whatever
+// their port is. A source route is noticed only in the packets of unknown flows.
 package bpf

@@ -56,6 +56,10 @@ import (
 //
 // Limit: a firewall may ban a client by diverting it with DNAT. That looks like a container's published port, so the
 // check admits such a client.
+//
+// Limit: nftables' synproxy drops an IPv6 handshake whose checksums no card has verified, on Linux before 7.3 without
+// the fix "nft_synproxy: use the family-aware checksum helper". That hits all packets from the router or the tunnel, so
+// IPv6 clients are delayed or fail. "meta nfproto ipv4" in the notrack and synproxy rules lets IPv6 bypass the proxy.
 
 // PriorityFirewallProbe is the packet priority (SO_PRIORITY) by which rules recognize a firewall probe. A mark would
 // not do, since firewalls read and overwrite marks. No packet from the network or from a container can have this

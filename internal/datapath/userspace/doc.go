@@ -8,4 +8,19 @@
 // once, before it has heard from any peer.
 //
 // The type Flows works on any system, and the rest of the package only on Linux.
+//
+// Limit: this datapath has these rare faults, beside the common ones in docs/FAULTS.md.
+//
+//   - The peers of a host whose router stays away reset its connections on the fast path, too. They do not know which
+//     these are, and the clients of the others would hang. A program's own policy that hangs for as long has the same
+//     effect.
+//   - If a closing program waits 0.3 s or more for requests, the second for which new clients wait begins anew. Some
+//     then lose two SYNs, and are delayed by 2 to 3 s.
+//   - If a program is killed, and so cannot call Close, more requests fail than without carom.
+//   - A router that keeps restarting can stall a connection for minutes, since TCP doubles its wait after each loss.
+//   - A local connection that only the client has closed counts as open, and holds a drain, until the server closes it.
+//   - A netdev egress chain that drops foreign source addresses also drops the delivered packets, unless it begins with
+//     "meta mark 0xca800015 accept". It acts as a source filter, too.
+//   - If the TUN is deleted, the redirected connections break.
+//   - nft 1.0.6 cannot load the tables from a ruleset that was saved as JSON.
 package userspace

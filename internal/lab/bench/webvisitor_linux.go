@@ -22,7 +22,7 @@ import (
 var visitorsPage = bytes.Repeat([]byte("x"), 8000)
 
 // visitorsPath stands for the bytes that a real path and TLS add to a request. Without it, HTTP/2 compresses a request
-// to the length of a control message, and carom does not see it wait; see docs/POLICIES.md.
+// to the length of a control message, and carom does not see it wait; see loadrule.MaxControlLen.
 const visitorsPath = "articles/distributed-packet-rewriting/figures/cluster.png"
 
 // A visitor sends its requests on one connection, and dials again if the server has closed that.

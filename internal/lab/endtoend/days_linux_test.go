@@ -28,7 +28,7 @@ var actions = []action{
 		s.stopRouters(unix.SIGTERM)
 		s.startRouters()
 	}},
-	// Only the entry host's router is killed: docs/FAULTS.md has a limit for that of a serving host.
+	// Only the entry host's router is killed: dpr/place_persist.go has a limit for that of a serving host.
 	{"kill h1's router", func(s *site, _ *host) { s.restartRouter(s.host(1), unix.SIGKILL) }},
 	{"reload", func(_ *site, h *host) { h.reloadWithOtherWeight() }},
 	{"add or remove a service", func(s *site, _ *host) {

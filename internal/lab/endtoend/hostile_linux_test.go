@@ -36,7 +36,7 @@ var hostileSituations = []situation{
 					tcp dport 80 ct state invalid,untracked synproxy mss 1400 wscale 7 timestamp sack-perm
 					ct state invalid drop; }; }'
 				echo 0 >/proc/sys/net/netfilter/nf_conntrack_tcp_loose`)
-			// Many kernels' proxies drop an IPv6 SYN whose checksum no card has verified; see docs/FAULTS.md. A veth
+			// Many kernels' proxies drop an IPv6 SYN whose checksum no card has verified; see package steer. A veth
 			// vouches for a checksum only while its other end offloads it.
 			require.True(s.t, s.proxyAnswersIPv6(waitLimit))
 			s.gateway.completeChecksums("eth0")

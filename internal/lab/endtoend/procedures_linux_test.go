@@ -157,7 +157,7 @@ func (c *audience) playSession(client int) error {
 	var entry *host
 	for visit := range 7 {
 		// The other hosts learn of a binding within a second. Until then only the hash keeps a client, and that changes
-		// when a host comes or goes (docs/FAULTS.md). So a client keeps its first address for that long.
+		// when a host comes or goes (dpr/place_persist.go). So a client keeps its first address for that long.
 		if visit == 0 || visit > 3 {
 			dns := *c.dns.Load()
 			entry = dns[(client+visit)%len(dns)]

@@ -103,6 +103,8 @@ func (h *Host) listOnlyHolders(a netip.Addr) ([]netlink.Link, error) {
 
 // receiverOf returns the interface on which the stack sees the packets that arrive by one. For a port of a bridge or a
 // bond, that is its master. The caller holds mu.
+//
+// Limit: with interfaces in a VRF, the router does not start, or its probes fail. No message names that cause.
 func (h *Host) receiverOf(link netlink.Link) (netlink.Link, error) {
 	if link.Attrs().MasterIndex == 0 {
 		return link, nil

@@ -16,6 +16,9 @@ import (
 // Rules for a bridge's ports may miss redirected packets in any case, since those are delivered on the bridge itself.
 //
 // Limit: it misses the rules of legacy iptables, and a bridge's own option nf_call_iptables.
+//
+// Limit: if NAT leads the port to a guest on the bridge that has another gateway than this host, nothing is balanced,
+// and nothing warns. Without BPF, many clients also wait two seconds. The router must then run in the guest.
 func (h *Host) FindBridgedNAT(view *View, services []dpr.Service) string {
 	for _, s := range services {
 		for _, a := range s.Addrs {

@@ -17,6 +17,10 @@ import (
 //	2,000 clients a second dial each host, which is half idle    no price: h1 redirects whenever h2 has less load
 //	so many dial each host that its processors are full          both keep their clients
 //	as many dial only h1                                         no price, since h2 is not saturated
+//
+// A container's quota counts in place of the processors. The price begins and ends within about half a second, and
+// hosts that have it for each other exchange no load notices. It applies only to TCP services without persistence, slow
+// start or a load of the program's own, and only to the policies of AppliesOnLAN.
 
 const (
 	// fullShare is the share of their time from which on processors count as fully used.
