@@ -252,7 +252,7 @@ func (c *components) validateReplacements(st *loopState, sp *spec.Spec) error {
 // connections at that port, to this host or from it.
 func (c *components) validateReplacement(was, next *spec.Service, st *loopState) error {
 	if was.Name == next.Name && was.Proto != next.Proto {
-		return setting.Errorf("Proto", "of %q cannot change from %v to %v while the node runs: give it another name, or restart",
+		return setting.Errorf("Proto", "of %q cannot change from %v to %v while the node runs: give it another name",
 			next.Name, was.Proto, next.Proto)
 	}
 	shared := spec.FindOverlap(was, next)

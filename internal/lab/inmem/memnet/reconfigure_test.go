@@ -37,7 +37,7 @@ func TestReconfigureRefuses(t *testing.T) {
 			"add the new key after the old one":              func(c *node.Config) { c.Keys = []string{key2, c.Keys[0]} },
 			"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, "short") },
 			"Timeouts.Closing is -1ns":                       func(c *node.Config) { c.Timeouts.Closing = -1 },
-			"give it another name, or restart":               func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
+			"give it another name":                           func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
 			`"www" would take tcp port 80 from "web", which still has`: func(c *node.Config) {
 				c.Services[0].Name = "www"
 			},
