@@ -22,7 +22,7 @@
 // The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
 // writes all samples. -web takes about 45 minutes, and -out keeps its picture.
 // Without further flags, -lab takes an hour, -links 25 minutes, and -policy eight.
-// -links, -policy and -web need HAProxy and an otherwise idle machine, and -policy also needs wrk.
+// -links, -policy, -calls and -web need HAProxy and an otherwise idle machine, and -policy also needs wrk.
 //
 // To compare two versions of carom, build this command from the older one, which must be later than v0.1.0. Then run
 // the newer one with -lab or -policy, and give -baseline the older binary. To run -web in parts, choose rows with

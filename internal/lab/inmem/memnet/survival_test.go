@@ -256,7 +256,7 @@ func (c *testbed) since() {
 	}
 }
 
-// resetLimit is how long the client of a dead host may wait for its reset, as docs/FAULTS.md says: a minute
+// resetLimit is how long the client of a dead host may wait for its reset, as docs/OPERATING.md says: a minute
 // after a reboot, and the time until the host is dead.
 const resetLimit = 90 * time.Second
 
