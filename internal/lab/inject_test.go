@@ -22,7 +22,8 @@ func TestEachSiteFailsOnce(t *testing.T) {
 	var got []string
 	for in := range Injections(t) {
 		require.NoError(t, in.Do(func() error {
-			got = append(got, fmt.Sprintln(len(openDescriptors()) > 0, len(openDescriptors()) > 0, in.Err() != nil, in.Site))
+			first := len(openDescriptors()) > 0 // Each line of a test is a site of its own.
+			got = append(got, fmt.Sprintln(first, len(openDescriptors()) > 0, in.Err() != nil, in.Site))
 			_, err := os.ReadDir("/") // the test's own call
 			return err
 		}))
