@@ -22,7 +22,7 @@ import (
 //
 // Example: h1 redirects four SYNs to h2 in the course of a second, and h2 answers none. h1 redispatches each to its own
 // server, and each client sends its ACK. So h1 ejects h2, and sends it only a few SYNs as a test, until one of those
-// handshakes is completed.
+// handshakes is completed. Each of the four clients has waited about two seconds.
 //
 // Limit: in the mode L2, the entry host sees no SYN-ACK of a peer, and cannot check a client's ACK against it. So a SYN
 // that was redispatched to another peer in that mode is no evidence against the silent one. And, as in dpr/node, a

@@ -13,9 +13,9 @@
 //
 //   - The peers of a host whose router stays away reset its connections on the fast path, too. They do not know which
 //     these are, and the clients of the others would hang. A program's own policy that hangs for as long has the same
-//     effect.
+//     effect. So let the router be restarted automatically.
 //   - If a closing program waits 0.3 s or more for requests, the second for which new clients wait begins anew. Some
-//     then lose two SYNs, and are delayed by 2 to 3 s.
+//     then lose two SYNs, and are delayed by 2 to 3 s. BPF prevents that, and so does the command in place of embedding.
 //   - If a program is killed, and so cannot call Close, more requests fail than without carom.
 //   - A router that keeps restarting can stall a connection for minutes, since TCP doubles its wait after each loss.
 //   - A local connection that only the client has closed counts as open, and holds a drain, until the server closes it.

@@ -10,6 +10,7 @@ import (
 // A steady UDP sender, as with syslog, never begins a new flow. Its flow leaves a host that drains or fails, and
 // nothing would bring it back. So when such an emptied host is eligible again, each entry host places anew, once, all
 // its flows of the service that no server has answered.
+// For a host that joins, that happens about two seconds after it has come.
 
 // udpReturns notices when a host that has lost its UDP flows, as in a drain or a failure, is eligible again for a
 // service. The zero value is ready for beginRound.
