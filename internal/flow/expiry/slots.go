@@ -22,6 +22,8 @@ import (
 //   - A connection whose FIN waits behind unread data keeps its slot until connection tracking forgets it.
 //   - After connection tracking is flushed, idle connections stop counting until they are used again, so the server can
 //     get more than its limit. That also happens if the NAT changes the clients' addresses.
+//
+// The remedy is to let the router see the host's processes, or to set the limit below what the server can bear.
 
 const (
 	// SlotCheckInterval is how often a host looks up the sockets of the connections that hold slots, while clients wait
