@@ -97,7 +97,7 @@ export class Attempt {
   #isMissing = false // the latest figures show that the change has not been made
 
   // accepted are the warnings that the user has read.
-  constructor(change, accepted = []) { Object.assign(this, {change, accepted}) }
+  constructor(change, accepted) { Object.assign(this, {change, accepted}) }
 
   // send makes the request. The host refuses it if somebody else has changed its drains since the user saw them.
   async send() {

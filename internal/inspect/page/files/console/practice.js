@@ -25,8 +25,8 @@ export function practise() {
     return {title: 'Press “Here”', text: `${hit} of ${targets.length}`, items, exit: {name: 'Skip', press: () => open(home)}}
   }
   const result = () => {
-    const learned = isMeasured && learn(settings, {missed, waits, moved: range()})
-    saveSettings(learned || {})
+    const learned = isMeasured ? learn(settings, {missed, waits, moved: range()}) : undefined
+    saveSettings(learned ?? {})
     const text = learned ? 'The speed is now yours. You can change it under “My way”.' : 'You can make the tiles larger under “My way”.'
     return {title: missed ? `Five, and ${missed} missed` : 'Five of five', text,
       items: [{name: 'Begin', press: () => open(home)}, {name: 'Once more', press: () => replace(practise)}]}
