@@ -83,7 +83,8 @@ export class Outdated extends Refused {}
 // Limit: two users who agree at the same instant both pass, since the hosts share no lock. The pages then say that all
 // hosts are drained, and each host serves the clients that dial it.
 async function recheck(change, accepted) {
-  const cluster = await getCluster().catch(error => { throw new Refused(error.message) })
+  const cluster = await getCluster().catch(() => {})
+  if (!cluster) return // Figures that fail must not block a change in an emergency, and the host still checks its own drains.
   const {obstacle, warnings} = describeChange(cluster, change)
   const news = obstacle ?? warnings.filter(text => !accepted.includes(text)).join(' ')
   if (news) throw new Outdated(news)

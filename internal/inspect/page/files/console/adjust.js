@@ -1,6 +1,6 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
-import {isByHead} from './camera.js'
+import {isByHead, isHeadInCharge, seen} from './camera.js'
 import {again, home, open, replace} from './screens.js'
 import {listen} from './inputs.js'
 import {practise} from './practice.js'
@@ -24,7 +24,8 @@ function choose(input, click) {
     saveSettings({input})
     listen()
   }
-  if (isByHead(click) && !isCamera(input)) {
+  const mayBeByChance = seen.ms > 0 ? isHeadInCharge() : isByHead(click) // also a touch, once the camera sends pictures
+  if (mayBeByChance && !isCamera(input)) {
     const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
     return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))
   }

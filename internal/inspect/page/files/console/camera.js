@@ -23,8 +23,10 @@ export const seen = {ms: 0, lost: false, x: [], y: [], hasFailed: false}
 // isWatching says whether a head may press tiles. That includes a camera that has yet to start.
 export const isWatching = () => usesCamera() && !seen.hasFailed
 
+export const isHeadInCharge = () => isWatching() && !isRescuing()
+
 // isByHead says whether a head has made a click on a tile. The browser trusts only those of a finger, a mouse or a key.
-export const isByHead = click => isWatching() && !isRescuing() && !click.isTrusted
+export const isByHead = click => isHeadInCharge() && !click.isTrusted
 
 // measure starts to measure how far the head moves. It returns a function that returns the result,
 // in pixels to each side.
