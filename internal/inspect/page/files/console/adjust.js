@@ -17,14 +17,14 @@ const inputs = {
 
 const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press: click => choose(input, click)}))
 
-// choose changes the input, and lets the user try it. It asks before a head switches the camera off, since the
+// choose changes the input, and lets the user try it. It asks before it switches a working camera off, since the
 // user may have no other way to switch it on again.
 function choose(input, click) {
   const change = () => {
     saveSettings({input})
     listen()
   }
-  const mayBeByChance = seen.ms > 0 ? isHeadInCharge() : isByHead(click) // also a touch, once the camera sends pictures
+  const mayBeByChance = seen.hasPicture ? isHeadInCharge() : isByHead(click) // also a touch, once the camera sends pictures
   if (mayBeByChance && !isCamera(input)) {
     const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
     return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))

@@ -17,8 +17,8 @@ const movePicture = () => document.querySelector(smallWindow.matches ? 'body' : 
 smallWindow.onchange = movePicture
 movePicture()
 
-// The time to process the last picture, in ms, the range of the point's positions, and whether the camera has failed.
-export const seen = {ms: 0, lost: false, x: [], y: [], hasFailed: false}
+// The range of the point's positions, and whether the camera has sent a picture since its start, or has failed.
+export const seen = {lost: false, x: [], y: [], hasPicture: false, hasFailed: false}
 
 // isWatching says whether a head may press tiles. That includes a camera that has yet to start.
 export const isWatching = () => usesCamera() && !seen.hasFailed
@@ -42,7 +42,7 @@ const say = text => { if (status.textContent !== text) status.textContent = text
 export function follow() {
   let stream, ended = false
   measure()
-  seen.hasFailed = place.hidden = false
+  seen.hasPicture = seen.hasFailed = place.hidden = false
   video.parentNode.hidden = true
   hint.textContent = 'The picture stays in this browser.'
   start().catch(fail)
@@ -76,10 +76,9 @@ export function follow() {
     const context = new OffscreenCanvas(width, height).getContext('2d', {willReadFrequently: true})
     const look = createFrameHandler(), frame = now => {
       if (ended) return
-      const begin = performance.now()
       context.drawImage(video, 0, 0, width, height)
       look(context.getImageData(0, 0, width, height).data, now)
-      seen.ms = performance.now() - begin
+      seen.hasPicture = true
       video.requestVideoFrameCallback(frame)
     }
     video.requestVideoFrameCallback(frame)
