@@ -150,9 +150,9 @@ var differences = []difference{
 		func(x *trial) bool {
 			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {
 				var h header.Packet
-				return h.Parse(x.inner(b)) == header.OK && h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
+				return h.Parse(x.inner(b)) == header.OK && h.RefusesSYN()
 			})
-			isSecondReset := x.hdr.TCPFlags == header.RST|header.ACK && x.hdr.Seq == 0
+			isSecondReset := x.hdr.RefusesSYN()
 			mayDiffer := x.script.chosen != 0 || isSecondReset
 			return isReset && mayDiffer && x.hdr.TCPFlags&(header.SYN|header.RST) != 0
 		},
