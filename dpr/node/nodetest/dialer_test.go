@@ -42,10 +42,12 @@ func newTiers(t *testing.T, addr netip.Addr, stock node.Service) *nodetest.Clust
 	return c
 }
 
-// callStock dials twelve times in a burst, and leaves the connections open. It counts who has answered, and "" for errors.
+// callStock dials in a burst, and leaves the connections open. It counts who has answered, and "" for errors. The calls are
+// so many that even a random choice leaves out one of three hosts only once in 27 million runs.
 func callStock(t *testing.T, n *node.Node) (conns []net.Conn, answers map[string]int) {
 	answers = make(map[string]int)
-	for range 12 {
+	for range 45 {
+		time.Sleep(time.Millisecond) // A router reads no load notices while its clock stands still.
 		conn, err := n.DialContext(within(t, 5*time.Second), "tcp", "stock:9000")
 		if err != nil {
 			answers[""]++
@@ -122,8 +124,8 @@ func TestDialledConnectionsAreLoad(t *testing.T) {
 			}
 		}
 		conns, answers := callStock(t, c.Node(0))
-		require.InDelta(t, 4, answers["host0"], 2)
-		requireLoad(2, 6)
+		require.InDelta(t, 15, answers["host0"], 5)
+		requireLoad(10, 20)
 		for _, conn := range conns {
 			require.NoError(t, conn.Close())
 		}
