@@ -42,6 +42,20 @@ func (b *backlog) isFarBehind(t *timebase) bool {
 	return b.expiryTime(now) < now
 }
 
+// A position has the [watermark.Mark.Steps] of the Router's two read loops at one moment.
+type position [2]uint64
+
+func (b *backlog) position() position {
+	return position{b.stack.Load().Steps(), b.tunnel.Load().Steps()}
+}
+
+// isStillWriting reports whether a batch that was under way at an earlier position has not been written yet.
+func (b *backlog) isStillWriting(earlier position) bool {
+	now := b.position()
+	isInSameBatch := func(loop int) bool { return now[loop]%2 == 1 && now[loop] == earlier[loop] }
+	return isInSameBatch(0) || isInSameBatch(1)
+}
+
 // look checks which of the Router's read loops are blocked in a Read. Such a loop has no unread packets, so readUpTo
 // can advance although its device is idle.
 func (b *backlog) look(now time.Duration) {

@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"math"
 	"slices"
 	"sync"
 
@@ -190,7 +191,7 @@ func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet) {
 	case h.TCPFlags&header.RST != 0 && c.findsSocket(f.Entry):
 		// The engine has ignored the reset for its sequence number. But the number that it expects may be outdated, if
 		// a FIN has just taken the flow off the fast path. So a lookup of the socket decides.
-		c.table.queries.offerLocal(&f.Key)
+		c.table.queries.offerLocal(&f.Key, maxQueries)
 	case beginsOrEnds(h):
 		// The count of segments starts again. Otherwise the last ACK of a short connection might put it on the fast
 		// path.
@@ -215,7 +216,7 @@ func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet) {
 	if isReset && !conntrack.IsSocketGone(f.Entry) {
 		// The reset may only answer a forged segment, as it does if the server is behind NAT. So a lookup of the socket
 		// decides whether the connection has ended.
-		c.table.queries.offerLocal(&f.Key)
+		c.table.queries.offerLocal(&f.Key, maxQueries)
 	}
 }
 
@@ -232,7 +233,8 @@ func (c *fastPathCache) countAgain(f *conntrack.TCPFlow, h *header.Packet) {
 // has not seen the data that the fast path has forwarded.
 func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow) {
 	if conntrack.IsLocal(f.Entry) {
-		c.table.queries.addLocal(&f.Key)
+		// A flood of forged segments needs no limit here, since only a flow's first takes it off the fast path.
+		c.table.queries.offerLocal(&f.Key, math.MaxInt)
 	} else {
 		// This makes the flow Unconfirmed. So the peer is queried in a second, when its server has had time to close.
 		f.Open()

@@ -25,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/routine/cadence"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -250,6 +251,26 @@ func TestCarriedConnections(t *testing.T) {
 			w.awaitRoute(t, w.connect(t, int(p.key().Client.Port()), w.b.Addrs()[i]))
 		}
 	})
+
+	t.Run("with a tick between a reset and its delivery", func(t *testing.T) {
+		w.restart(t, wiring{stack: func(d *capture.Device) dpr.Device { return lateStack{askingStack{d}} }})
+		pairs := w.carryAll(t)
+		for _, p := range pairs {
+			closeWithReset(p.client)
+		}
+		w.requireEnded(t, pairs...)
+	})
+}
+
+// A lateStack delivers a reset only after the next tick, as may happen on a busy machine.
+type lateStack struct{ askingStack }
+
+func (d lateStack) Write(pkts []dpr.Packet) (int, error) {
+	var h header.Packet
+	if h.Parse(pkts[0].Bytes()) == header.OK && h.TCPFlags&header.RST != 0 {
+		time.Sleep(cadence.Period * 3 / 2)
+	}
+	return d.Device.Write(pkts)
 }
 
 func TestCarriedConnectionsOfContainers(t *testing.T) {

@@ -81,7 +81,13 @@ func (m *Mark) UpTo(now time.Duration) time.Duration {
 }
 
 // Steps returns a number that is odd while the loop is in a batch, and grows at the beginning and the end of each.
-func (m *Mark) Steps() uint64 { return m.steps.Load() }
+// A nil Mark returns 0.
+func (m *Mark) Steps() uint64 {
+	if m == nil {
+		return 0
+	}
+	return m.steps.Load()
+}
 
 // Begin records that a Read has returned a batch of n packets, with bytes bytes in all. isDrained says that the device
 // had no more packets.
