@@ -110,9 +110,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	if o.MaxCopies < 0 || !(o.MinValue >= 0) {
 		return nil, fmt.Errorf("placement: Options: MaxCopies %d, MinValue %g: neither can be negative", o.MaxCopies, o.MinValue)
 	}
-	if o.MinValue == 0 {
-		o.MinValue = defaultMinValue
-	}
+	o.MinValue = cmp.Or(o.MinValue, defaultMinValue)
 	p := &plan{
 		Options: o,
 		copies:  cmp.Or(o.MaxCopies, len(hosts)),

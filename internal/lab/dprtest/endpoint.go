@@ -253,6 +253,7 @@ func (e *Endpoint) closeQueue() {
 	if e.timer != nil {
 		e.timer.Stop()
 	}
-	e.ready, e.inFlight = nil, nil
+	e.ready = nil
+	e.inFlight = nil
 	e.arrived.Broadcast()
 }

@@ -10,7 +10,7 @@ type Rules uint8
 const (
 	RefusesIfNoneHealthy Rules = 1 << 7
 	ClosesIfUnhealthy    Rules = 1 << 6
-	HasClosed            Rules = 1 << 5   // see Table.MarkClosed
+	HasClosed            Rules = 1 << 5   // the sender has reset its clients, since its server has failed
 	BackupRank           Rules = 1<<5 - 1 // counts from 1, and is 0 for an ordinary host
 )
 

@@ -19,10 +19,12 @@ func (Machine) Dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 }
 
 func setDialerHopLimit(network, _ string, c syscall.RawConn) (err error) {
-	level, option := unix.IPPROTO_IP, unix.IP_TTL
-	if network == "tcp6" {
-		level, option = unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS
-	}
-	controlErr := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), level, option, flow.DialerHopLimit) })
+	controlErr := c.Control(func(fd uintptr) {
+		if network == "tcp6" {
+			err = unix.SetsockoptInt(int(fd), unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS, flow.DialerHopLimit)
+		} else {
+			err = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_TTL, flow.DialerHopLimit)
+		}
+	})
 	return cmp.Or(controlErr, os.NewSyscallError("setsockopt", err))
 }

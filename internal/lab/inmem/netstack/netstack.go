@@ -11,6 +11,7 @@
 package netstack
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -77,9 +78,7 @@ const (
 const wireNIC tcpip.NICID = 1
 
 func (c Config) withDefaults() (Config, error) {
-	if c.MTU == 0 {
-		c.MTU = defaultMTU
-	}
+	c.MTU = cmp.Or(c.MTU, defaultMTU)
 	switch {
 	case c.Wire == nil:
 		return c, c.errorf("Config.Wire is nil; give it a device")

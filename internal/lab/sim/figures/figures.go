@@ -89,7 +89,8 @@ func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, pro
 	j.all = make([][][]float64, len(j.checks))
 	j.left = make([]int, len(j.checks))
 	for i := range j.checks {
-		j.all[i], j.left[i] = make([][]float64, seeds), seeds
+		j.all[i] = make([][]float64, seeds)
+		j.left[i] = seeds
 	}
 	err = sim.Each(ctx, len(j.checks)*seeds, func(ctx context.Context, n int) error {
 		m, err := j.checks[n/seeds].run(ctx, uint64(n%seeds+1))
