@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Stay never redirects. The entry host serves each connection, whatever its state.
+// Stay chooses the entry host for each connection, whatever its state.
 //
 // It is what round-robin DNS alone does. It is enough if clients spread evenly and every host is far from
 // full. Otherwise it is the worst choice: at load 0.9 the mean response is 10 service times, and the cache of
