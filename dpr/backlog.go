@@ -49,11 +49,15 @@ func (b *backlog) position() position {
 	return position{b.stack.Load().Steps(), b.tunnel.Load().Steps()}
 }
 
-// isStillWriting reports whether a batch that was under way at an earlier position has not been written yet.
-func (b *backlog) isStillWriting(earlier position) bool {
-	now := b.position()
-	isInSameBatch := func(loop int) bool { return now[loop]%2 == 1 && now[loop] == earlier[loop] }
-	return isInSameBatch(0) || isInSameBatch(1)
+// isInSameBatch reports whether a batch that was under way at an earlier position has not been written yet.
+func (b *backlog) isInSameBatch(earlier position) bool {
+	for loop, steps := range b.position() {
+		isInBatch := steps%2 == 1
+		if isInBatch && steps == earlier[loop] {
+			return true
+		}
+	}
+	return false
 }
 
 // look checks which of the Router's read loops are blocked in a Read. Such a loop has no unread packets, so readUpTo

@@ -233,7 +233,7 @@ func (c *fastPathCache) countAgain(f *conntrack.TCPFlow, h *header.Packet) {
 // has not seen the data that the fast path has forwarded.
 func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow) {
 	if conntrack.IsLocal(f.Entry) {
-		// A flood of forged segments needs no limit here, since only a flow's first takes it off the fast path.
+		// This needs no limit: a flow is queued only once, and only if it was on the fast path.
 		c.table.queries.offerLocal(&f.Key, math.MaxInt)
 	} else {
 		// This makes the flow Unconfirmed. So the peer is queried in a second, when its server has had time to close.

@@ -266,8 +266,11 @@ func TestCarriedConnections(t *testing.T) {
 type lateStack struct{ askingStack }
 
 func (d lateStack) Write(pkts []dpr.Packet) (int, error) {
-	var h header.Packet
-	if h.Parse(pkts[0].Bytes()) == header.OK && h.TCPFlags&header.RST != 0 {
+	isReset := func(p dpr.Packet) bool {
+		var h header.Packet
+		return h.Parse(p.Bytes()) == header.OK && h.TCPFlags&header.RST != 0
+	}
+	if slices.ContainsFunc(pkts, isReset) {
 		time.Sleep(cadence.Period * 3 / 2)
 	}
 	return d.Device.Write(pkts)
