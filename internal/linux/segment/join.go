@@ -2,6 +2,7 @@ package segment
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
@@ -20,10 +21,7 @@ func Join(p *dpr.Packet, next []byte) bool {
 	}
 	have := p.Len - hdr
 	more := len(next) - hdr
-	size := int(p.GSO.Size)
-	if size == 0 {
-		size = have
-	}
+	size := cmp.Or(int(p.GSO.Size), have)
 	// Only the last segment may be shorter than the others.
 	keepsSegmentSize := 0 < more && more <= size && have%size == 0
 	hasRoom := p.Len+more <= min(dpr.MaxPacket, len(p.Buf)-p.Off)
