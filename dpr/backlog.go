@@ -42,24 +42,6 @@ func (b *backlog) isFarBehind(t *timebase) bool {
 	return b.expiryTime(now) < now
 }
 
-// A position has the [watermark.Mark.Steps] of the Router's two read loops at one moment.
-type position [2]uint64
-
-func (b *backlog) position() position {
-	return position{b.stack.Load().Steps(), b.tunnel.Load().Steps()}
-}
-
-// isInSameBatch reports whether a batch that was under way at an earlier position has not been written yet.
-func (b *backlog) isInSameBatch(earlier position) bool {
-	for loop, steps := range b.position() {
-		isInBatch := steps%2 == 1
-		if isInBatch && steps == earlier[loop] {
-			return true
-		}
-	}
-	return false
-}
-
 // look checks which of the Router's read loops are blocked in a Read. Such a loop has no unread packets, so readUpTo
 // can advance although its device is idle.
 func (b *backlog) look(now time.Duration) {

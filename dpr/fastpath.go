@@ -9,6 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/conntrack"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/watermark"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -178,7 +179,7 @@ func (c *fastPathCache) noteUnseenSegments(entry *flowtable.Entry) {
 
 // trackRequest updates a TCP flow's state by a segment of its client, and puts the flow on the fast path or takes it
 // off.
-func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet) {
+func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet, in watermark.Batch) {
 	const second = 1000
 	wasOnFastPath := c.recallAt(f.Entry, h)
 	c.countAgain(f, h)
@@ -187,11 +188,11 @@ func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet) {
 	switch {
 	case c == nil:
 	case wasOnFastPath && conntrack.HasIgnoredEnd(f.Entry, h):
-		c.queryEnd(f)
+		c.queryEnd(f, in)
 	case h.TCPFlags&header.RST != 0 && c.findsSocket(f.Entry):
 		// The engine has ignored the reset for its sequence number. But the number that it expects may be outdated, if
 		// a FIN has just taken the flow off the fast path. So a lookup of the socket decides.
-		c.table.queries.offerLocal(&f.Key, maxQueries)
+		c.table.queries.offerLocal(&f.Key, in, maxQueries)
 	case beginsOrEnds(h):
 		// The count of segments starts again. Otherwise the last ACK of a short connection might put it on the fast
 		// path.
@@ -208,7 +209,7 @@ func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet) {
 
 // trackReply updates a TCP flow's state by a segment of its server on this host. A SYN-ACK, FIN or reset takes the flow
 // off the fast path.
-func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet) {
+func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet, in watermark.Batch) {
 	c.recallAt(f.Entry, h)
 	c.countAgain(f, h)
 	isReset := h.TCPFlags&header.RST != 0 && c.findsSocket(f.Entry)
@@ -216,7 +217,7 @@ func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet) {
 	if isReset && !conntrack.IsSocketGone(f.Entry) {
 		// The reset may only answer a forged segment, as it does if the server is behind NAT. So a lookup of the socket
 		// decides whether the connection has ended.
-		c.table.queries.offerLocal(&f.Key, maxQueries)
+		c.table.queries.offerLocal(&f.Key, in, maxQueries)
 	}
 }
 
@@ -231,10 +232,10 @@ func (c *fastPathCache) countAgain(f *conntrack.TCPFlow, h *header.Packet) {
 // queryEnd has the serving host asked whether a connection has ended. It is called when the engine has ignored a
 // client's FIN or reset for its sequence number. That segment may be forged. But it may also be real, since the engine
 // has not seen the data that the fast path has forwarded.
-func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow) {
+func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow, in watermark.Batch) {
 	if conntrack.IsLocal(f.Entry) {
 		// This needs no limit: a flow is queued only once, and only if it was on the fast path.
-		c.table.queries.offerLocal(&f.Key, math.MaxInt)
+		c.table.queries.offerLocal(&f.Key, in, math.MaxInt)
 	} else {
 		// This makes the flow Unconfirmed. So the peer is queried in a second, when its server has had time to close.
 		f.Open()

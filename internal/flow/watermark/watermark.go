@@ -80,14 +80,17 @@ func (m *Mark) UpTo(now time.Duration) time.Duration {
 	return min(time.Duration(m.upTo.Load()), now)
 }
 
-// Steps returns a number that is odd while the loop is in a batch, and grows at the beginning and the end of each.
-// A nil Mark returns 0.
-func (m *Mark) Steps() uint64 {
-	if m == nil {
-		return 0
-	}
-	return m.steps.Load()
+// A Batch stands for the packets of one Read. The zero Batch is never under way.
+type Batch struct {
+	mark  *Mark
+	steps uint64
 }
+
+// Current returns the batch that the loop is in. Between two batches, it returns one that is not under way.
+func (m *Mark) Current() Batch { return Batch{m, m.steps.Load()} }
+
+// IsUnderWay reports whether the loop is still processing or writing the batch's packets.
+func (b Batch) IsUnderWay() bool { return b.steps%2 == 1 && b.steps == b.mark.steps.Load() }
 
 // Begin records that a Read has returned a batch of n packets, with bytes bytes in all. isDrained says that the device
 // had no more packets.
