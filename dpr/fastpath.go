@@ -179,7 +179,7 @@ func (c *fastPathCache) noteUnseenSegments(entry *flowtable.Entry) {
 
 // trackRequest updates a TCP flow's state by a segment of its client, and puts the flow on the fast path or takes it
 // off.
-func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet, in watermark.Batch) {
+func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet, arrival watermark.Batch) {
 	const second = 1000
 	wasOnFastPath := c.recallAt(f.Entry, h)
 	c.countAgain(f, h)
@@ -188,11 +188,11 @@ func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet, in 
 	switch {
 	case c == nil:
 	case wasOnFastPath && conntrack.HasIgnoredEnd(f.Entry, h):
-		c.queryEnd(f, in)
+		c.queryEnd(f, arrival)
 	case h.TCPFlags&header.RST != 0 && c.findsSocket(f.Entry):
 		// The engine has ignored the reset for its sequence number. But the number that it expects may be outdated, if
 		// a FIN has just taken the flow off the fast path. So a lookup of the socket decides.
-		c.table.queries.offerLocal(&f.Key, in, maxQueries)
+		c.table.queries.offerLocal(&f.Key, arrival, maxQueries)
 	case beginsOrEnds(h):
 		// The count of segments starts again. Otherwise the last ACK of a short connection might put it on the fast
 		// path.
@@ -209,7 +209,7 @@ func (c *fastPathCache) trackRequest(f *conntrack.TCPFlow, h *header.Packet, in 
 
 // trackReply updates a TCP flow's state by a segment of its server on this host. A SYN-ACK, FIN or reset takes the flow
 // off the fast path.
-func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet, in watermark.Batch) {
+func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet, arrival watermark.Batch) {
 	c.recallAt(f.Entry, h)
 	c.countAgain(f, h)
 	isReset := h.TCPFlags&header.RST != 0 && c.findsSocket(f.Entry)
@@ -217,7 +217,7 @@ func (c *fastPathCache) trackReply(f *conntrack.TCPFlow, h *header.Packet, in wa
 	if isReset && !conntrack.IsSocketGone(f.Entry) {
 		// The reset may only answer a forged segment, as it does if the server is behind NAT. So a lookup of the socket
 		// decides whether the connection has ended.
-		c.table.queries.offerLocal(&f.Key, in, maxQueries)
+		c.table.queries.offerLocal(&f.Key, arrival, maxQueries)
 	}
 }
 
@@ -232,10 +232,10 @@ func (c *fastPathCache) countAgain(f *conntrack.TCPFlow, h *header.Packet) {
 // queryEnd has the serving host asked whether a connection has ended. It is called when the engine has ignored a
 // client's FIN or reset for its sequence number. That segment may be forged. But it may also be real, since the engine
 // has not seen the data that the fast path has forwarded.
-func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow, in watermark.Batch) {
+func (c *fastPathCache) queryEnd(f *conntrack.TCPFlow, arrival watermark.Batch) {
 	if conntrack.IsLocal(f.Entry) {
-		// This needs no limit: a flow is queued only once, and only if it was on the fast path.
-		c.table.queries.offerLocal(&f.Key, in, math.MaxInt)
+		// This needs no limit: a flow is queued only once per tick, and only if it was on the fast path.
+		c.table.queries.offerLocal(&f.Key, arrival, math.MaxInt)
 	} else {
 		// This makes the flow Unconfirmed. So the peer is queried in a second, when its server has had time to close.
 		f.Open()
