@@ -2,6 +2,7 @@ package checksum_test
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"math/rand/v2"
 	"testing"
@@ -153,18 +154,12 @@ func TestUpdateAllPairs(t *testing.T) {
 // the one computed from scratch.
 func firstWrong(sum, old uint16) (word uint16, found bool) {
 	rest := (int(^sum) - int(old) + 2*0xffff) % 0xffff
-	fresh := uint16(rest) // the sum with the new word, beginning with 0
-	if fresh == 0 {
-		fresh = 0xffff
-	}
+	fresh := cmp.Or(uint16(rest), 0xffff) // the sum with the new word, beginning with 0
 	for new := range 0x10000 {
 		if checksum.Update16(sum, old, uint16(new)) != ^fresh {
 			return uint16(new), true
 		}
-		fresh++
-		if fresh == 0 {
-			fresh = 1
-		}
+		fresh = max(fresh+1, 1) // In one's complement, 1 follows 0xffff.
 	}
 	return 0, false
 }
