@@ -87,7 +87,12 @@ func testConfirmation(t *testing.T, b *browser) {
 		require.True(t, hasChanged(), tt.question)
 	}
 
+	// This camera's shutter is closed.
 	tab := b.cameraConsole(t, "pointer", "{}")
+	value[any](tab, "canvas = document.createElement('canvas'); setInterval(() => canvas.getContext('2d').fillRect(0, 0, 9, 9), 100)")
+	value[any](tab, "navigator.mediaDevices.getUserMedia = async () => canvas.captureStream(); null")
+	value[any](tab, "import('/console/inputs.js').then(inputs => inputs.listen() ?? null)")
+	tab.awaitText("#camera", "Where are you?")
 	tab.pressTiles("My way", "Input")
 	tab.do(chromedp.MouseClickXY(400, 80)) // Hands
 	require.Equal(t, "Press “Here”", tab.text("h1"))

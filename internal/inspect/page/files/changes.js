@@ -80,8 +80,8 @@ export class Outdated extends Refused {}
 // recheck throws a Refused error unless a change is still what the user has agreed to. The figures behind the question may
 // be seconds old, and meanwhile somebody else may have drained the last other host.
 //
-// Limit: two users who agree at the same instant both pass, since the hosts share no lock. The pages then say that all
-// hosts are drained, and each host serves the clients that dial it.
+// Limit: two users who agree at the same instant both pass, since the hosts share no lock. So does one whose figures
+// cannot be fetched. The pages then say that all hosts are drained, and each host serves the clients that dial it.
 async function recheck(change, accepted) {
   const cluster = await getCluster().catch(() => {})
   if (!cluster) return // Figures that fail must not block a change in an emergency, and the host still checks its own drains.
