@@ -228,14 +228,13 @@ func (c *faultCluster) checkParked() (ended []*session, err error) {
 	return ended, nil
 }
 
-// collectParked tells the processes to check their parked connections, and waits for the results.
+// collectParked lets one process after the other check its parked connections, and returns the results. Together they
+// would flood the routers, which would then lose the SYNs of clients that are still dialling again after a deploy.
 func (c *faultCluster) collectParked() (all []parkedResult, err error) {
 	for _, parker := range c.parkers {
 		if err := parker.Signal(syscall.SIGUSR1); err != nil {
 			return nil, err
 		}
-	}
-	for _, parker := range c.parkers {
 		var results []parkedResult
 		if err := c.Await(progressLimit+finishLimit, func() error {
 			if !parker.LastReport(&results) {

@@ -100,7 +100,7 @@ func (r *parkingRole) Run(ctx context.Context) error {
 func (r *parkingRole) dial(to netip.Addr) (*session, error) {
 	// A port that bind has chosen is lost to the client's other addresses, too. So connect chooses it.
 	choosePortLate := lab.EnableOption(unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT)
-	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: r.From.AsSlice()}, Control: choosePortLate, KeepAlive: -1, Timeout: launch.StartTimeout}
+	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: r.From.AsSlice()}, Control: choosePortLate, KeepAlive: -1, Timeout: progressLimit}
 	return dialSession(context.Background(), &d, to, r.Command)
 }
 
@@ -124,7 +124,11 @@ func (r *parkingRole) holdAndCheck(checking context.Context, s *session, turns c
 	defer endTurn()
 	time.AfterFunc(maxTurn, endTurn)
 	s.conn.SetDeadline(time.Now().Add(progressLimit))
-	return s.server, s.echo()
+	err = s.echo()
+	// The turn includes the close, since only that must pass the routers. Its errors do not matter.
+	s.conn.CloseWrite()
+	io.Copy(io.Discard, s.conn)
+	return s.server, err
 }
 
 // staySilent waits until ctx is done. It returns an error as soon as the connection ends or gets data.
