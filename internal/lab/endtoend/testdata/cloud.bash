@@ -69,6 +69,7 @@ start_nginx() {
 		http {
 			$(printf '%s_temp_path /run/nginx;' client_body proxy fastcgi uwsgi scgi)
 			access_log off;
+			keepalive_timeout 1h; # A test holds a connection through takeovers, which a busy machine draws out.
 			server { listen 80; return 200 "\$hostname $1 \$remote_addr\n"; }
 		}
 	CONF
