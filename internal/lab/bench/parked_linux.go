@@ -125,7 +125,8 @@ func (r *parkingRole) holdAndCheck(checking context.Context, s *session, turns c
 	time.AfterFunc(maxTurn, endTurn)
 	s.conn.SetDeadline(time.Now().Add(progressLimit))
 	err = s.echo()
-	// The turn includes the close, since only that must pass the routers. Its errors do not matter.
+	// The turn includes the close, whose segments load the routers, too. Its errors do not matter.
+	s.conn.SetDeadline(time.Now().Add(maxTurn))
 	s.conn.CloseWrite()
 	io.Copy(io.Discard, s.conn)
 	return s.server, err
