@@ -87,9 +87,10 @@ func testConfirmation(t *testing.T, b *browser) {
 		require.True(t, hasChanged(), tt.question)
 	}
 
-	// This camera's shutter is closed.
+	// This camera's shutter is closed, so it sends only noise.
 	tab := b.cameraConsole(t, "pointer", "{}")
-	value[any](tab, "canvas = document.createElement('canvas'); setInterval(() => canvas.getContext('2d').fillRect(0, 0, 9, 9), 100)")
+	value[any](tab, `canvas = Object.assign(document.createElement('canvas'), {width: 128, height: 96}), noise = new ImageData(128, 96)
+		setInterval(() => { crypto.getRandomValues(noise.data); canvas.getContext('2d').putImageData(noise, 0, 0) }, 100)`)
 	value[any](tab, "navigator.mediaDevices.getUserMedia = async () => canvas.captureStream(); null")
 	value[any](tab, "import('/console/inputs.js').then(inputs => inputs.listen() ?? null)")
 	tab.awaitText("#camera", "Where are you?")

@@ -24,7 +24,7 @@ function choose(input, click) {
     saveSettings({input})
     listen()
   }
-  const mayBeByChance = seen.hasFoundHead ? isHeadInCharge() : isByHead(click) // also a touch, once the camera has found a head
+  const mayBeByChance = seen.hasTracked ? isHeadInCharge() : isByHead(click) // also a touch, once the camera has tracked a point
   if (mayBeByChance && !isCamera(input)) {
     const yes = {name: 'Yes, switch off', press() { change(); replace(practise) }}
     return open(() => confirmation('Switch the camera off?', 'Your head will no longer press tiles.', yes))

@@ -17,8 +17,8 @@ const movePicture = () => document.querySelector(smallWindow.matches ? 'body' : 
 smallWindow.onchange = movePicture
 movePicture()
 
-// The range of the point's positions, and whether the camera has found a head since its start, or has failed.
-export const seen = {lost: false, x: [], y: [], hasFoundHead: false, hasFailed: false}
+// The range of the point's positions, and whether the camera has tracked it since its start, or has failed.
+export const seen = {lost: false, x: [], y: [], hasTracked: false, hasFailed: false}
 
 // isWatching says whether a head may press tiles. That includes a camera that has yet to start.
 export const isWatching = () => usesCamera() && !seen.hasFailed
@@ -42,7 +42,7 @@ const say = text => { if (status.textContent !== text) status.textContent = text
 export function follow() {
   let stream, ended = false
   measure()
-  seen.hasFoundHead = seen.hasFailed = place.hidden = false
+  seen.hasTracked = seen.hasFailed = place.hidden = false
   video.parentNode.hidden = true
   hint.textContent = 'The picture stays in this browser.'
   start().catch(fail)
@@ -78,7 +78,6 @@ export function follow() {
       if (ended) return
       context.drawImage(video, 0, 0, width, height)
       look(context.getImageData(0, 0, width, height).data, now)
-      seen.hasFoundHead ||= !seen.lost
       video.requestVideoFrameCallback(frame)
     }
     video.requestVideoFrameCallback(frame)
@@ -111,8 +110,9 @@ export function createFrameHandler(tracker = new Tracker(width, height)) {
     const dt = Math.min(.2, (now - last) / 1000)
     last = now
     tracker.load(pixels)
-    if (!pointer) begin()
+    if (!pointer) return begin() // The point would match the picture that it is from, even if that is noise.
     seen.lost = !tracker.follow()
+    seen.hasTracked ||= !seen.lost
     if (seen.lost) {
       lostSince ??= now
       pointer.pause()
